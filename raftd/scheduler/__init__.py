@@ -1,12 +1,13 @@
-"""The replicated state machine without I/O: a command goes in, new state, replies and effects come out.
+"""The scheduler as a sans-I/O replicated state machine: commands in; state changes, replies and effects out.
 
-All nodes must get the same state from the same commands. So nothing here reads a clock, draws a random number, or does
-input or output. The packages import only those above them in this list; import-linter checks both.
+Every replica must derive the same state from the same commands, so nothing here reads a clock, generates random numbers
+or performs I/O. Each subpackage imports only those listed before it. import-linter enforces both rules.
 
-- ``state``: the records, the commands, and the tables and indexes that hold the records.
-- ``rules``: what each command does. All nodes run this code, and must get the same result.
-- ``planning``: which commands the leader proposes. A new leader may plan differently.
-- ``reads``: answers to questions. They change nothing.
+- ``state``: records, commands, tables and indexes.
+- ``rules``: how each command is applied. Runs on every replica and must be deterministic.
+- ``planning``: which commands the leader proposes. Different leaders may plan differently.
+- ``reads``: read-only queries.
 
-Read ``state.model`` first, then ``rules.machine`` and ``rules.attempts``. docs/internals/scheduler.md has the rules.
+Start with ``state.model``, then read ``rules.state_machine`` and ``rules.occupy_vacate``. The semantics are described
+in docs/internals/scheduler.md.
 """

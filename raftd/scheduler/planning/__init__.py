@@ -1,4 +1,4 @@
-"""The planner: which task gets which slot, and which other commands the leader proposes. Open ``planner`` first.
+"""The leader's planner: task placement and other proposals. Start with ``planner``.
 
-It changes nothing itself. A rule checks each command again, so a plan that is wrong or old does no harm.
+Planning never mutates the state. Every command is validated again when applied, so a wrong or stale plan is harmless.
 """

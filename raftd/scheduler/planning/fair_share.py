@@ -1,22 +1,22 @@
-"""Fair turns: the order in which one plan looks at the tasks of the queue.
+"""Fair share: the order in which a plan considers queued tasks.
 
-A *turn* is one chance to start a task. It goes to the owner who occupies the fewest slots. If the next task of this
-owner needs GPUs, the turn goes to the owner with the fewest GPUs among those who wait for some. Owners with equal
-numbers alternate. The tasks of one owner come in the order of the queue. A *class* is a group of tasks of one owner
-that need the same from a node (``TaskClass``): if its first task finds no room, the plan skips the others.
+Each *turn*, a chance to start one task, goes to the owner who occupies the fewest slots. If that owner's next task
+requests GPUs, it goes instead to the owner with the fewest GPUs among those waiting for one. Ties are broken
+round-robin, and each owner's tasks are taken in queue order. An owner's tasks with identical requirements form a
+``TaskClass``; if the head of a class does not fit, the plan skips the whole class.
 
-Example: the cluster has six slots. Anna runs two tasks, Ben runs none, and both have many more in the queue::
+Example: on a six-slot cluster, Anna is running two tasks and Ben none, and both have a backlog::
 
-    turn   slots of Anna   slots of Ben   goes to
-    1      2               0              Ben
-    2      2               1              Ben
-    3      2               2              Anna, because Ben has had the last turn
-    4      3               2              Ben
+    turn   Anna's slots   Ben's slots   winner
+    1      2              0             Ben
+    2      2              1             Ben
+    3      2              2             Anna (tie; Ben went last)
+    4      3              2             Ben
 
-This alone could keep a large task waiting for ever. Say that Anna's next task needs four slots of one node, and that
-only one becomes free at a time. It is her turn, but her task has no room, so Ben would get each slot. Therefore the
-plan keeps the free slot for her task (``Ranking.hold``), and the task *keeps its turn*: it comes first in all later
-plans until it starts, even if Ben has fewer slots than Anna by then. ``BlockedTasks`` decides which tasks keep their turns.
+On its own, this could starve large tasks. If Anna's next task needs four slots on one node and they free up one at a
+time, it never fits, and Ben takes every slot. The plan therefore holds the free slot for her task (``Ranking.hold``)
+and *pins* the task: it goes first in every later plan until it starts, even if Ben has fewer slots by then.
+``BlockedTasks`` decides which tasks are pinned.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 
 MAX_CLASSES = 1_000
-"""One plan looks at this many classes of each owner at most."""
+"""Maximum number of task classes per owner that one plan considers."""
 
 MAX_PROBES = 5_000
-"""After this many looks at nodes and slots for one owner, a plan leaves that owner's other classes to the next plan."""
+"""Per-owner budget of wasted node and slot checks (*probes*). Remaining classes are deferred to the next plan."""
 
 
 @dataclass(slots=True)
 class PlannerState:
-    """What a leader remembers from one plan to the next. A new leader begins without it.
+    """Leader-local state carried from one plan to the next. A new leader starts afresh.
 
     Attributes:
-        holders: ids of the tasks that keep their turns (``BlockedTasks``). They come before all others, in this order.
-        slot_turns, gpu_turns: for the owners who wait, the number of their last turn. Without this, the owner with
-            the oldest tasks would always get the only GPU of a cluster.
-        number: how many plans have looked at all of their classes.
-        deferred: the classes that had no room, of owners who have used up ``MAX_PROBES``. The next plan leaves them out,
-            so that it reaches the other classes of these owners.
-        wasted_probes: about how many classes and nodes the last plan has looked at without placing a task.
-        missing: the nodes that lack modules.
+        pinned: ids of the tasks that go before all others, in order (see ``BlockedTasks``).
+        slot_turns, gpu_turns: each waiting owner's last turn number, for round-robin. Without it, the owner with the
+            oldest tasks would monopolize a cluster's only GPU.
+        number: how many plans have covered all their classes.
+        deferred: unplaceable classes of owners who exhausted ``MAX_PROBES``. The next plan skips them in order to reach
+            those owners' other classes.
+        wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
+        missing: nodes known to be missing Python modules.
     """
 
     pinned: Sequence[int] = ()
@@ -65,10 +65,10 @@ class PlannerState:
 
 
 def queues_to_plan(state: State, last: PlannerState) -> dict[TaskClass, Iterable[int]]:
-    """Return the queues that the next plan looks at.
+    """Select the class queues for the next plan.
 
-    If an owner has more than ``MAX_CLASSES``, each plan takes another part of them. So the tasks of this owner may
-    start in another order, but those of the other owners are in every plan.
+    For an owner with more than ``MAX_CLASSES`` classes, successive plans rotate through them. That owner's tasks may
+    start out of order, but other owners are unaffected.
     """
     queue = state.indexes.queue
     if len(queue) <= MAX_CLASSES and not last.deferred:
@@ -81,17 +81,17 @@ def queues_to_plan(state: State, last: PlannerState) -> dict[TaskClass, Iterable
 
 
 class _OwnerQueue:
-    """Some classes of tasks, in the order in which their owners get one resource.
+    """Task classes, ordered by their owners' usage of one resource.
 
-    There is a heap of owners, and for each owner a heap of classes. So a turn costs the same with many of either. All
-    values in them only grow. An entry is corrected when it is at the top.
+    A heap of owners, each with a heap of classes, keeps turns cheap however many there are of either. Keys only
+    increase, so stale entries are fixed lazily when they reach the top.
 
     Args:
-        heads: the queue key of the next task of each class. The caller changes it, and removes classes.
+        heads: the queue key of each class's next task. The caller updates it and removes exhausted classes.
         last_turns: see ``PlannerState``.
 
     Attributes:
-        used: how much of the resource each owner has.
+        used: each owner's usage of the resource.
     """
 
     def __init__(
@@ -109,9 +109,9 @@ class _OwnerQueue:
         self._order = [(-1, 0, 0, owner) for owner in sorted(self._classes)]
 
     def peek(self) -> TaskClass | None:
-        """Return the class whose turn it is; None if none is left."""
+        """Return the next class to serve, or None if all are exhausted."""
         if len(self._heads) == 1:
-            return next(iter(self._heads))  # the usual case: one class
+            return next(iter(self._heads))  # fast path: a single class
         order = self._order
         while order:
             owner = order[0][-1]
@@ -131,25 +131,25 @@ class _OwnerQueue:
         return None
 
     def charge(self, owner: str, amount: int) -> None:
-        """Count a turn of an owner."""
+        """Add to an owner's usage, and move the owner to the back of the round-robin order."""
         self.used[owner] += amount
         self._turn += 1
         self.last_turns[owner] = self._turn
 
 
 class FairShareQueue:
-    """The pending tasks in the order of their turns.
+    """Iterates over pending tasks in fair-share order.
 
-    Call ``record_placement`` for each task that gets a slot. Otherwise there is no room for its class, and the other tasks of
-    the class are left out.
+    Call ``record_placement`` for each task that is placed. Otherwise its class is considered unplaceable, and the rest
+    of the class is skipped.
 
     Args:
-        queues: the queue keys of each class, in ascending order.
-        skipped: ids of tasks in ``queues`` that must be left out.
-        placing: pending tasks that proposed commands will start.
+        queues: each class's queue keys, ascending.
+        skipped: ids of queued tasks to ignore.
+        placing: pending tasks with in-flight placements.
 
     Attributes:
-        top_owners: if several owners wait, those of them who occupy the most slots when the plan begins.
+        top_owners: the waiting owners who occupy the most slots at the start of the plan; empty if only one waits.
     """
 
     def __init__(
@@ -168,7 +168,7 @@ class FairShareQueue:
         heads = self._heads
         self.slots = _OwnerQueue(heads, heads, last.slot_turns)
         self.gpus = _OwnerQueue(filter(_milli_gpus, heads), heads, last.gpu_turns)
-        self._pinned: dict[TaskClass, None] = {}  # the task that is first in such a class now gets the turn
+        self._pinned: dict[TaskClass, None] = {}  # a pin applies to the current head of the task's class
         self.top_owners: set[str] = set()
         if len(self.slots.used) > 1:
             for task in filter(None, map(state.tasks.get, last.pinned)):
@@ -189,14 +189,14 @@ class FairShareQueue:
             yield self._state.tasks[key_task_id(self._heads.pop(task_class))], task_class
 
     def record_placement(self, task_class: TaskClass) -> None:
-        """Count a task of this class for its owner, and go on with the next task of the class."""
+        """Charge a placed task to its owner, and advance to the next task in its class."""
         self.slots.charge(task_class.owner, task_class.slots)
         if milli_gpus := _milli_gpus(task_class):
             self.gpus.charge(task_class.owner, milli_gpus)
         self._advance(task_class)
 
     def _next_class(self) -> TaskClass | None:
-        if len(self._heads) == 1:  # the usual case, which needs no heaps
+        if len(self._heads) == 1:  # fast path: bypass the heaps
             return next(iter(self._heads))
         task_class = self.slots.peek()
         if task_class is not None and _milli_gpus(task_class):
@@ -213,7 +213,7 @@ class FairShareQueue:
         state = self._state
         amounts = [(owner, *amount) for owner, amount in state.indexes.occupied.items()]
         amounts += [(item.spec.owner, item.spec.slots, _milli_gpus(item.spec)) for item in placing]
-        # Tasks that wait for other tasks do not count, or their children might never get a turn.
+        # Discount tasks that are blocked on other tasks, or their children could starve.
         for node in [node for node in state.nodes.values() if node.waiting]:
             for spec in [state.tasks[item].spec for item in node.waiting if item in node.executing]:
                 amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
@@ -225,19 +225,18 @@ class FairShareQueue:
 
 
 class BlockedTasks:
-    """The tasks that had a turn in this plan, but no room. Some of them keep their turns until they start.
+    """Collects the tasks that did not fit in their turn, and decides which of them to pin.
 
-    A blocked task keeps its turn in two cases:
+    A blocked task is pinned in two cases:
 
-    1. A part of what it needs is kept free for it. Example: Anna's task needs four slots, and two are kept free. If Ben
-       had the next turn, he would take these two, and her task would begin to wait again.
-    2. Its owner could have had a slot, or has got one for a later task. Example: Anna's first task waits for the limit
-       ``db=1``, and her later ones start. So she has more slots than Ben whenever ``db`` is free, and Ben's tasks with
-       this limit would always come first.
+    1. Some of its resources are already held. Suppose Anna's task needs four slots and two are held. If Ben went next,
+       he would take those two, and her task would have to start over.
+    2. Its owner could have had a slot, or received one for a later task. Suppose Anna's first task waits for the limit
+       ``db=1`` while her later ones start. She then has more slots than Ben whenever ``db`` is free, so his tasks would
+       always win that limit.
 
-    Case 2 has two restrictions, so that the shares stay fair. Of the tasks of one owner that lack the same
-    (``Ranking.lack``), only the first keeps its turn. And none does while an older task of this owner has what they
-    lack: if an older task of Anna holds ``db``, Ben is next.
+    To keep shares fair, case 2 pins only an owner's first task per blocking resource (``Ranking.blocker``), and none
+    while an older task of the same owner uses that resource. If an older task of Anna's holds ``db``, Ben is next.
     """
 
     def __init__(self, state: State, ranking: Ranking) -> None:
@@ -245,15 +244,15 @@ class BlockedTasks:
         self._tasks: list[tuple[Task, TaskClass, str, bool]] = []
 
     def add(self, task: Task, task_class: TaskClass) -> None:
-        """Note a task in its turn, before anything is kept free for it."""
+        """Record a blocked task. Call this before holding resources for it."""
         self._tasks.append(
             (task, task_class, self._ranking.blocker(task_class), self._ranking.has_spare_slot(task_class))
         )
 
     def pinned(self, previous: Iterable[Task], started: Mapping[int, Task]) -> list[int]:
-        """Return the next ``PlannerState.holders``, from the present ones and the tasks that are being placed, by id."""
+        """Return the next ``PlannerState.pinned``, given the previous pins and the tasks being placed, by id."""
         order, ranking = self._state.indexes.queue_key, self._ranking
-        # The classes that have kept their turns before, and those of case 1.
+        # Classes that are already pinned, plus case 1.
         pinned = {classify(task.spec) for task in previous if task.id not in started}
         pinned |= {hold.task_class for hold in ranking.holds.values() if hold.is_partial}
         latest = {task.spec.owner: task for task in started.values()}
@@ -272,10 +271,10 @@ class BlockedTasks:
         return [task.id for task in first.values()]
 
     def _oldest_running(self, started: Iterable[int]) -> dict[tuple[str, str], int]:
-        """Return the oldest task that runs or starts, by its owner and by its sort and each of its limits."""
+        """Map each (owner, bottleneck or limit name) to the id of the oldest running or starting task."""
         oldest = {}
         running = [node.occupants for node in self._state.nodes.values()]
-        newest = max(task.id for task, *_ in self._tasks)  # later ones do not count, and they can be many
+        newest = max(task.id for task, *_ in self._tasks)  # newer tasks are irrelevant and may be numerous
         for task_id in sorted([id_ for id_ in chain(started, *running) if id_ < newest], reverse=True):
             spec = self._state.tasks[task_id].spec
             for name in (bottleneck(spec), *dict(spec.needs.limits if spec.needs else ())):

@@ -1,8 +1,8 @@
-"""Nodes that lack a module which the calls of a program need.
+"""Steering Python calls away from nodes that are missing a required module.
 
-Such a node fails each call at once, so it always has a free slot, and would get most of the calls. The leader therefore
-puts the call back into the queue, and avoids the node for a while. Only the leader remembers this. The next one learns
-it again from the first call that fails.
+Such a node is a black hole: it fails every call immediately, always has a free slot, and would attract most of the
+program's calls. The leader therefore requeues the call and temporarily avoids the node. This state is not replicated; a
+new leader relearns it from the first failure.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.resources import MISSING_ON
 
 AVOID_MS = 60_000
-"""After this time, a node gets calls of the program again, because the module may have been installed."""
+"""How long a node is avoided. The module may have been installed by then."""
 
 MAX_RETURNS = 10
-"""A call fails when it has lacked a module this often, even if some nodes have not tried it."""
+"""A call fails after this many missing-module errors, even if untried nodes remain."""
 
 MAX_MODULES = 16
-"""The leader remembers this many modules for each program. A task can report any name, and each slows plans down."""
+"""Maximum number of modules tracked per program. Tasks can report arbitrary names, and each slows down planning."""
 
 _MAX_NAME_CHARS = 100
-_MAX_NODES_CHARS = 300  # so that the advice fits into the reason of an attempt
+_MAX_NODES_CHARS = 300  # so that the hint fits in the attempt's reason
 _HINT = "try: install it there, or send your packages with RaftExecutor(project='.')"
 
 
 class MissingModules:
-    """Which nodes have recently lacked which modules, for each program. All times are cluster times."""
+    """Tracks which nodes recently failed to import which modules, per program. All times are cluster times."""
 
     def __init__(self) -> None:
-        # By owner and program, by module, and by node. The newest program and module come last.
+        # (owner, program) -> module -> node -> expiry. Programs and modules are in LRU order.
         self._expiry_ms: dict[tuple[str, str], dict[str, dict[str, int]]] = {}
 
     def resolve_outcome(self, state: State, report: AttemptEnded, now_ms: int) -> AttemptEnded:
-        """Return how an attempt with a missing module ends: as not started if another node can try, else as failed."""
+        """Rewrite a missing-module failure as NOT_STARTED if another node can try; otherwise add a hint to it."""
         module = report.measured.missing_module[:_MAX_NAME_CHARS]
         report = replace(report, measured=replace(report.measured, missing_module=module))
         task = state.tasks.get(report.task_id)
@@ -50,9 +50,9 @@ class MissingModules:
         if report.outcome is not AttemptOutcome.FAILED or not task_class.python:
             return report
         missing_on = self._add(task_class, module, task.current.node, now_ms)
-        # Other nodes may have lacked another module of the same call.
+        # Earlier attempts may have failed on a different module.
         tried = {attempt.node for attempt in task.attempts if attempt.measured.missing_module} | missing_on
-        # Subtract, because a task keeps only its last attempts.
+        # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
         returns = task.returns - sum(
             attempt.outcome is AttemptOutcome.NOT_STARTED and not attempt.measured.missing_module
             for attempt in task.attempts
@@ -66,12 +66,12 @@ class MissingModules:
         return replace(report, reason=f"{report.reason}{MISSING_ON}{nodes[:_MAX_NODES_CHARS]}; {_HINT}")
 
     def restrict(self, state: State, task_class: TaskClass, now_ms: int) -> TaskClass:
-        """Return the class with the nodes that its tasks must avoid now. At least one node is left for them."""
+        """Return the class with ``avoided`` set to the nodes to skip. At least one feasible node always remains."""
         if not self._expiry_ms or not task_class.python:
             return task_class
         avoided: set[str] = set()
         for nodes in self._expiry_ms.get((task_class.owner, task_class.program), {}).values():
-            # A module that all nodes lack says nothing about the best node for the other calls of the program.
+            # Ignore a module that is missing everywhere: it cannot help to place the program's other calls.
             if (names := _unexpired(nodes, now_ms)) and _has_other_node(state, task_class, names, now_ms):
                 avoided |= names
         if avoided and _has_other_node(state, task_class, avoided, now_ms):
@@ -79,7 +79,7 @@ class MissingModules:
         return task_class
 
     def _add(self, task_class: TaskClass, module: str, node: str, now_ms: int) -> set[str]:
-        """Note that a node lacks a module, and forget old notes. Return all nodes that lack it."""
+        """Record a missing module and prune expired entries. Return all nodes known to be missing it."""
         programs, key = self._expiry_ms, (task_class.owner, task_class.program)
         modules = programs[key] = programs.pop(key, {})
         nodes = modules[module] = modules.pop(module, {})

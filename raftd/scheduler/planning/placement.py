@@ -1,11 +1,10 @@
-"""The choice of a node for a task, among all nodes that could run it now.
+"""Node selection: filtering and ranking the nodes that can run a task.
 
-``Settings.placement`` says whether the least busy or the busiest node is chosen. The load of a node is the share of its
-slots that are occupied, so a node with more slots gets more tasks. Nodes with equal loads are sorted by name.
+``Settings.placement`` selects the least loaded node (spread) or the most loaded one (binpack). Load is the fraction of
+occupied slots, so larger nodes receive more tasks. Ties are broken by name.
 
-Tasks of one class have the same candidates. For a class without required labels, candidates are read from an index that
-is sorted by load, and only as many as a plan needs. For a class with labels, the index of labels returns the few nodes
-that have them.
+All tasks in a class share their candidates. Without label constraints, candidates are read lazily from a load-ordered
+index. With them, the label index yields the few matching nodes.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ from raftd.scheduler.state.model import Needs, Node, Placement, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 
 SlotTarget = tuple[str, int, int, tuple[int, ...]]
-"""Node name, incarnation, slot and extra slots, in the order of the fields of Occupy."""
+"""Node name, incarnation, slot and extra slots, in ``Occupy`` field order."""
 
 _NO_NEEDS = Needs()
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """The slots, memory, GPUs and limits that a plan keeps free for a task that cannot start yet (``Ranking.hold``).
+    """Slots, memory, GPUs and limits that a plan sets aside for a blocked task (``Ranking.hold``).
 
     Attributes:
-        node: where slots, memory and GPUs are kept; empty if only limits are kept.
-        is_partial: at least a part of its slots, of its memory and of its GPUs is free there.
+        node: where the resources are held; empty if only limits are.
+        is_partial: at least some of each requested resource (slots, memory, GPUs) is already free there.
     """
 
     task_id: int
@@ -46,10 +45,10 @@ class Hold:
 
 
 class _NegativeCache:
-    """Classes for which a plan has looked at all nodes without success.
+    """Task classes for which a full node scan has failed in this plan.
 
-    A class that differs only in its owner, program or limits, or by more memory would fail, too. So a plan does not
-    look at all nodes again for each owner and each size.
+    A class that differs only in owner, program or limits, or that requests more memory, would fail too. This avoids
+    rescanning the nodes for every owner and size.
     """
 
     def __init__(self) -> None:
@@ -57,7 +56,7 @@ class _NegativeCache:
         self._last: TaskClass | None = None
 
     def __contains__(self, task_class: TaskClass) -> bool:
-        if task_class is self._last:  # a plan asks again for each task that it reserves
+        if task_class is self._last:  # fast path: checked again for every prefetched task
             return True
         if not self._min_mib:
             return False
@@ -71,21 +70,20 @@ class _NegativeCache:
 
 
 def _shape(task_class: TaskClass) -> tuple[tuple[TaskClass, int], int]:
-    """Return what decides which nodes have room for a class: all but its memory, and its memory."""
+    """Return the properties that determine where a class fits, as (everything but memory, memory)."""
     needs = task_class.needs or _NO_NEEDS
     return (replace(task_class, needs=None, owner="", program=""), needs.milli_gpus), needs.memory_mib
 
 
 class _CandidateQueue:
-    """The nodes that could run tasks of one class, the preferred node first.
+    """The nodes that can run one task class, best first.
 
-    The order depends on the loads of the nodes, including commands that are proposed but not applied. For most nodes
-    there are no such commands: ``untouched`` yields these nodes in order, from an index of the applied state. The other
-    nodes are in a heap. Each time that a task is placed on a node, the node is added to the heap with its new load, and
-    its older entries become invalid.
+    Ranks must reflect in-flight and planned placements. Most nodes have none, and ``untouched`` yields those in order
+    from an index of the applied state. The rest are in a heap with lazy deletion: each placement pushes the node with
+    its new rank and leaves its older entries stale.
 
     Args:
-        most_nodes: take only this many nodes from ``untouched``.
+        max_nodes: maximum number of nodes to take from ``untouched``.
     """
 
     __slots__ = ("_class", "_heap", "_nodes_left", "_ranking", "_seen", "_untouched", "_upcoming")
@@ -102,7 +100,7 @@ class _CandidateQueue:
         self._seen = 0
 
     def best(self) -> str | None:
-        """Return the preferred node that has room for a task of this class, or None."""
+        """Return the best node with capacity for another task, or None."""
         heap, ranking = self._heap, self._ranking
         while self._seen < len(ranking.touched):
             self._offer(ranking.touched[self._seen])
@@ -118,31 +116,30 @@ class _CandidateQueue:
                 self._nodes_left -= self._offer(upcoming[1])
 
     def _offer(self, name: str) -> bool:
-        """Add a node to the heap if it has room. Return whether it has."""
+        """Push a node onto the heap if the task fits there, and return whether it does."""
         if fits := self._ranking.can_place(name, self._class):
             heappush(self._heap, (self._ranking.rank(name), name))
         return fits
 
     def _is_current(self, rank: int, name: str) -> bool:
-        """Return whether the node ``name`` still has this rank, and room for the task."""
+        """Return whether a heap entry is still valid: the rank is unchanged and the task still fits."""
         return self._ranking.can_place(name, self._class) and self._ranking.rank(name) == rank
 
 
 class Ranking:
-    """The free slots, memory, GPUs and limits that one plan can use, and the order in which nodes are preferred.
+    """Ranks nodes for one plan, and tracks the slots, memory, GPUs and limits still available to it.
 
     Args:
-        taken: slots that proposed commands will occupy, by node name.
-        excluded: names of nodes on which nothing may be placed.
-        placing: pending tasks that proposed commands will start, each with the name of its node.
+        in_flight: slots claimed by in-flight commands, by node name.
+        excluded: names of nodes that must receive no tasks.
+        placing: pending tasks with in-flight placements, each with its node name.
         now_ms: cluster time.
 
     Attributes:
-        touched: names of the nodes whose loads in the applied state are out of date, because tasks are being placed on
-            them. Each placement by this plan appends a name, even if it is in the list already: the load has changed
-            again, so the node must be ranked again.
-        held: what is kept free, for one task of each sort (``hold``).
-        looks: how often this plan has checked whether a node could run a task.
+        touched: an append-only log of nodes whose load differs from the applied state. Every placement appends its
+            node, even if already listed, so that the candidate queues rerank it.
+        holds: the resources held for blocked tasks, by bottleneck (see ``hold``).
+        probes: the number of feasibility checks so far.
     """
 
     def __init__(
@@ -174,11 +171,11 @@ class Ranking:
     def take(
         self, task_class: TaskClass, avoided: AbstractSet[str] = frozenset(), max_nodes: float = math.inf
     ) -> SlotTarget | None:
-        """Take the slots for a task of this class, or return None if there is no room.
+        """Allocate slots and resources for one task, or return None if it fits nowhere.
 
         Args:
-            avoided: names of nodes that get the task only if no other node has room.
-            max_nodes: this plan begins to fill at most this many nodes with tasks of the class.
+            avoided: names of nodes to use only as a last resort.
+            max_nodes: maximum number of untouched nodes that this plan may start filling with the class.
         """
         name = self._best(task_class, max_nodes)
         if name is None:
@@ -196,23 +193,22 @@ class Ranking:
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
     def hold(self, task_class: TaskClass, task_id: int) -> Hold | None:
-        """Keep what this task needs free until the end of the plan, on the node that lacks the least.
+        """Hold resources for a blocked task for the rest of the plan, on the node that is closest to fitting it.
 
-        Without this, a large task could wait for ever, because each slot or byte that becomes free would go to a small
-        one. Later tasks get only what the node has beyond the needs of this task. So the node frees more of what
-        it needs with each task that ends there, until it can start.
+        This prevents starvation: small tasks would otherwise take every slot or byte as it is freed. Later tasks may
+        use only the node's surplus, so resources accumulate there until the blocked task can start.
 
-        So that few resources are idle, a plan does this for only one task of each sort (``bottleneck``), and not for a
-        task that no node could ever run. It does not do it if the task needs what a waiting task has
-        (``Node.waiting``): that one ends only after its children, which may need what is kept.
+        To limit idle capacity, a plan makes one hold per ``bottleneck``, and none for a task that no node could ever
+        run. Nor does it make one that needs a waiting task's resources (``Node.waiting``). That could deadlock, because
+        the waiting task's children may need what is held.
 
         Returns:
-            What is kept; None if nothing is.
+            The hold, or None if none was made.
         """
         needs = task_class.needs or _NO_NEEDS
         is_at_limit = self.is_at_limit(task_class)
         if is_at_limit and len(needs.limits) == 1:
-            return None  # it gets the next turn of its limit anyway
+            return None  # it is next in line for its only limit anyway
         resource = "limits" if is_at_limit else bottleneck(task_class)
         if resource in self.holds or task_class in self._unholdable or self._waiters_exhaust_limit(needs):
             return None
@@ -237,7 +233,7 @@ class Ranking:
         return hold
 
     def is_at_limit(self, task_class: TaskClass) -> bool:
-        """Return whether a named limit forbids another task of this class."""
+        """Return whether any of the class's named limits is exhausted."""
         return task_class.needs is not None and bool(self._reached_limits(task_class.needs))
 
     def _reached_limits(self, needs: Needs) -> list[str]:
@@ -245,34 +241,34 @@ class Ranking:
         return [name for name, limit in needs.limits if len(limits[name].running) + planned[name] >= limit]
 
     def blocker(self, task_class: TaskClass) -> str:
-        """Return what a task without room waits for: the name of a limit, or else its sort."""
+        """Return what blocks a class: the name of an exhausted limit, or else its ``bottleneck``."""
         return min(self._reached_limits(task_class.needs or _NO_NEEDS), default=bottleneck(task_class))
 
     def has_spare_slot(self, task_class: TaskClass) -> bool:
-        """Return whether there is room for a task of this kind that needs nothing but one slot."""
+        """Return whether an unconstrained single-slot task of the same kind would fit."""
         return self._best(replace(task_class, require=(), slots=1, needs=None), math.inf) is not None
 
     def could_run(self, task_class: TaskClass) -> bool:
-        """Return whether a node could run a task of this class if it ran nothing else."""
+        """Return whether any node could run the class if it were idle."""
         return task_class not in self._unholdable and any(
             self._fits(node, task_class) for node in self._nodes_for(task_class)
         )
 
     def spare_slots(self, name: str) -> int:
-        """Return how many free slots of a node are not kept for a task. It is negative if such a task lacks slots."""
+        """Return a node's free slots minus its held ones. Negative if a hold is still short of slots."""
         return len(self._free_slots(name)) - self._held_slots.get(name, 0)
 
     def is_touched(self, name: str) -> bool:
-        """Return whether something is being placed on this node."""
+        """Return whether a node has in-flight or planned placements."""
         return name in self._in_flight or name in self._planned
 
     def rank(self, name: str) -> int:
-        """Return the rank of a node, as if all proposed commands were applied. Nodes with lower ranks are preferred."""
+        """Return a node's rank, including in-flight and planned placements. Lower is better."""
         slots = self._state.nodes[name].slots
         return self._sign * node_load(slots - len(self._free_slots(name)), slots)
 
     def can_place(self, name: str, task_class: TaskClass) -> bool:
-        """Return whether a task of this class can be placed on the node now."""
+        """Return whether a task of this class fits on the node now."""
         node = self._state.nodes.get(name)
         return (
             node is not None
@@ -281,7 +277,7 @@ class Ranking:
         )
 
     def fits_except_slots(self, node: Node, task_class: TaskClass) -> bool:
-        """Return whether a task of this class could be placed on the node now if it had enough free slots."""
+        """Return whether a task of this class would fit on the node now, given enough free slots."""
         needs = task_class.needs
         return self._fits(node, task_class) and (
             needs is None or self._capacity(node.name).pick(needs) is not None
@@ -299,10 +295,9 @@ class Ranking:
             self._planned_limits[limit] += 1
 
     def _free_shares(self, name: str, task_class: TaskClass) -> tuple[float, float]:
-        """Return which share of the memory and GPUs of a task is free on a node, and which share of its slots.
+        """Return the fractions of a task's request that are free on a node, as (memory and GPUs, slots).
 
-        Later tasks cannot lower these shares on the node that is held. So the next plan chooses it again, or a better
-        one.
+        Later tasks cannot reduce these on a node with a hold, so the next plan picks the same node or a better one.
         """
         needs, capacity, shares = task_class.needs or _NO_NEEDS, self._capacity(name), [1.0]
         if needs.memory_mib:
@@ -344,7 +339,7 @@ class Ranking:
         return ((-load, name) for load, name in merge(*map(reversed, groups), reverse=True))
 
     def _nodes_for(self, task_class: TaskClass) -> Iterable[Node]:
-        """Return all nodes that could ever run a task of this class, and possibly some others."""
+        """Return a superset of the nodes that could ever run the class, using the most selective label."""
         nodes, labelled = self._state.nodes, self._state.indexes.labelled
         if not task_class.require:
             return nodes.values()
@@ -365,13 +360,13 @@ class Ranking:
             for slot, task_id in enumerate(node.executing)
             if task_id is None and slot not in in_flight and slot not in planned
         ]
-        # While a task waits for others, another task can run in its place, on an added slot. When the first task
-        # continues, the added slot must stay empty, because the node would otherwise run too many tasks.
+        # A waiting task lends its capacity to an added slot. Once it resumes, that slot must stay empty, or the node
+        # would be oversubscribed.
         return free[: max(0, node.slots_free - len({*in_flight, *planned}))] if node.added_slots else free
 
 
 def bottleneck(task_class: TaskClass | TaskSpec) -> str:
-    """Return what is hardest to get for a task, apart from its limits."""
+    """Return the scarcest type of resource that a task requests, ignoring named limits."""
     needs = task_class.needs or _NO_NEEDS
     if needs.milli_gpus or needs.memory_mib:
         return "GPUs" if needs.milli_gpus else "memory"

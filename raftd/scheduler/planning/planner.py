@@ -1,12 +1,11 @@
-"""What the leader proposes: which task goes to which slot, which node is lost, which attempt has run too long.
+"""The planner decides what the leader proposes: placements, node losses, timeouts and drains.
 
-The planner reads the state and the leader's observations and changes neither. Only its commands are in the log, and
-``apply`` checks each of them. So nodes with different versions of the planner still get the same state from a log.
+It reads the state and the leader's observations, and mutates neither. Only its commands enter the log, and ``apply``
+validates each one, so replicas agree even if they run different planner versions.
 
-The cost of a plan grows with the number of its commands and of task classes, not with the number of pending tasks.
-Tasks come from the queues of their classes, in the order of their turns (``turns``); nodes come in order of their load
-from the index of nodes with a free slot. The number of proposed commands is limited, too: otherwise a leader that is
-late would plan more, and become later.
+A plan's cost scales with its commands and the number of task classes, not with the queue length. Tasks come from
+per-class queues in fair-share order (``fair_share``), and nodes from a load-ordered index of those with a free slot.
+In-flight commands are bounded too; otherwise a lagging leader would plan more and fall further behind.
 """
 
 from __future__ import annotations
@@ -55,38 +54,38 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 
 MAX_COMMANDS = 512
-"""The maximum number of commands of one plan. The next plan continues with the rest."""
+"""Maximum number of commands per plan. The next plan picks up the rest."""
 
 MAX_PLACEMENTS = 128
-"""One plan places at most this many tasks, and none while twice as many placements are not applied yet."""
+"""Maximum number of placements per plan. Placement pauses while twice as many are in flight."""
 
 MIN_NODES = 4
-"""A plan spreads short tasks over at least this many nodes (``_max_nodes``)."""
+"""Minimum number of nodes over which a plan spreads short tasks (``_max_nodes``)."""
 
-_PROBES_PER_PLACEMENT = 8  # about this many are needed, and so are not wasted
-_PROBES_PER_CLASS = 2  # a class in a plan takes about as long as this many looks at a node
+_PROBES_PER_PLACEMENT = 8  # the typical cost of a placement, not counted as waste
+_PROBES_PER_CLASS = 2  # the overhead of including a class in a plan, in probes
 
 RUN_TIMEOUT_GRACE_MS = 10_000
-"""The executor enforces run timeouts. If an attempt still runs this long after its timeout, the leader stops it."""
+"""Executors enforce run timeouts. As a backstop, the leader stops an attempt that overruns by this much."""
 
 
 @dataclass(slots=True)
 class InFlight:
-    """Commands that this leader has proposed and that are not applied yet, so that it does not propose them again.
+    """Commands that this leader has proposed but not yet applied, tracked to avoid duplicate proposals.
 
-    Everything is dropped when the leader steps down.
+    Discarded when the leader steps down.
 
     Attributes:
-        tasks: tasks that are being placed.
-        nodes: the names of the nodes of those tasks that will start at once, by task id.
-        slots: slots that are being occupied, by node name.
-        reserved: tasks that are being reserved, by node name and slot.
-        stopping: tasks that are being asked to stop.
-        expiring: tasks whose queue timeout is being enforced.
-        firing: schedules that are being fired.
-        lost: nodes that are being marked as lost, as (name, incarnation).
-        forgetting: nodes whose records are being deleted.
-        format: the format that the cluster is about to use; 0 if it does not change.
+        tasks: tasks being placed or prefetched.
+        nodes: the target node of each task that will start immediately, by task id.
+        slots: slots being occupied, by node name.
+        prefetched: tasks being prefetched, by node name and slot.
+        stopping: tasks being stopped.
+        expiring: tasks being failed for exceeding their queue timeout.
+        firing: schedules being fired.
+        lost: nodes being marked as lost, as (name, incarnation).
+        deleting: nodes whose records are being deleted.
+        format: the format being upgraded to; 0 if none.
     """
 
     tasks: set[int] = field(default_factory=set)
@@ -101,11 +100,11 @@ class InFlight:
     format: int = 0
 
     def stop_budget(self, max_commands: int = MAX_COMMANDS) -> int:
-        """Return how many more commands that stop or expire tasks may be proposed."""
+        """Return how many more stop or expire commands may be proposed."""
         return max(0, max_commands - len(self.stopping) - len(self.expiring))
 
     def add(self, commands: Iterable[Command]) -> None:
-        """Add commands that have been proposed."""
+        """Track newly proposed commands."""
         for command in commands:
             match command:
                 case Occupy(reserve=True):
@@ -133,7 +132,7 @@ class InFlight:
                     pass
 
     def remove(self, commands: Iterable[Command]) -> None:
-        """Remove commands that were applied or have failed."""
+        """Stop tracking commands that were applied or whose proposal failed."""
         for command in commands:
             match command:
                 case Occupy(reserve=True):
@@ -177,11 +176,11 @@ class InFlight:
 
 @dataclass(frozen=True, slots=True)
 class PlanningView:
-    """What a plan is based on: the applied state and this leader's proposals that are not applied yet.
+    """The planner's input: the applied state plus this leader's in-flight proposals.
 
     Attributes:
-        reservable: the slots on which tasks may be reserved; None for a plan without reservations.
-        last: what the leader remembers of its last plan. ``plan`` updates it.
+        prefetcher: None disables prefetching.
+        last: state carried over from the last plan. ``plan`` updates it in place.
     """
 
     state: State
@@ -192,15 +191,13 @@ class PlanningView:
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """What the leader knows in addition to the state.
+    """Leader-local knowledge that is not in the replicated state.
 
     Attributes:
-        expired: nodes whose leases have expired (``LeaseTable.expired``), each with the attempts that have a lease of
-            their own.
-        silent: names of nodes whose executor has no working connection (Attach stream) to this leader. They get no new
-            tasks.
-        departed: clients that have been silent for too long.
-        format: the newest format that all nodes can read; 0 if it is not known.
+        expired: nodes with expired leases (``LeaseTable.expired``), each with the attempts that still hold their own.
+        disconnected: names of nodes without a working Attach stream to this leader. They receive no new tasks.
+        expired_clients: clients whose heartbeats have timed out.
+        format: the newest format that all nodes support; 0 if unknown.
     """
 
     expired: Mapping[NodeKey, AbstractSet[FencingToken]] = field(default_factory=dict)
@@ -214,10 +211,10 @@ def plan(
 ) -> tuple[Command, ...]:
     """Return the commands to propose now.
 
-    The tasks of a node return to the queue when its ``NodeLost`` command is applied. A later plan places them.
+    A lost node's tasks are requeued when ``NodeLost`` is applied, and placed by a later plan.
 
     Args:
-        now_ms: cluster time. The log entry with these commands must have this time or a later one.
+        now_ms: cluster time. The entry that carries the commands must not have an earlier timestamp.
     """
     commands: list[Command] = []
     if observations.format > max(view.state.format, view.in_flight.format):
@@ -241,22 +238,22 @@ def plan(
 
 
 def current_holds(view: PlanningView, observations: Observations, now_ms: int) -> list[Hold]:
-    """Return what a plan would now keep free for tasks that cannot start yet."""
+    """Return the holds that a plan would make now for blocked tasks."""
     ranking = _rank_nodes(view, observations.disconnected, now_ms)
     _dry_run(view, ranking, now_ms, MAX_COMMANDS)
     return list(ranking.holds.values())
 
 
 def _dry_run(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
-    """Return the tasks that a plan would start now. Change nothing but ``ranking``."""
+    """Return the placements that a plan would make now. Mutates only ``ranking``."""
     trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
     return _plan_placements(trial, ranking, now_ms, limit, frozenset())
 
 
 def next_wakeup_ms(state: State, now_ms: int) -> int | None:
-    """Return the cluster time at which to plan again even if no entry is applied until then, or None.
+    """Return the cluster time of the next timer, such as a task delay, that requires a plan; None if there is none.
 
-    For example, a delayed task may start then. Times up to ``now_ms`` do not count, because a plan has just been made.
+    Timers due by ``now_ms`` are ignored, because the caller has just planned.
     """
     indexes = state.indexes
     ascending_ms: tuple[Iterable[int], ...] = (
@@ -286,7 +283,7 @@ def _plan_node_losses(view: PlanningView, observations: Observations) -> list[Co
 
 
 def _plan_node_deletions(view: PlanningView, now_ms: int, limit: int) -> Sequence[Command]:
-    """Return commands that delete the records of temporary workers that were lost long ago."""
+    """Delete lost temporary workers whose TTL has expired."""
     due = takewhile(lambda key: key[0] <= now_ms, view.state.indexes.evictable)
     return [ForgetNode(name) for _, name in due if name not in view.in_flight.deleting][: max(limit, 0)]
 
@@ -304,16 +301,14 @@ def _plan_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]
         if len(commands) >= limit or key_order(key) > now_ms:
             break
         task_id = key_task_id(key)
-        # Do not expire a task that is being placed. If the placement fails, the next plan expires it.
+        # An in-flight placement wins. If it fails, the next plan expires the task.
         if task_id not in view.in_flight.expiring and task_id not in view.in_flight.tasks:
             commands.append(Expire(task_id))
     return commands
 
 
 def _plan_drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
-    """Return commands that stop attempts on cordoned and draining nodes.
-
-    Reserved attempts stop at once, running attempts at the drain deadline."""
+    """Retract prefetched attempts from cordoned and draining nodes, and stop running ones at the drain deadline."""
     state = view.state
     commands: list[Command] = []
     for deadline_ms, name in state.indexes.unready:
@@ -335,7 +330,7 @@ def _plan_drains(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
 
 
 def _plan_client_timeouts(view: PlanningView, observations: Observations, limit: int) -> Sequence[Command]:
-    """Return commands that cancel the tasks of clients that have been silent for too long."""
+    """Cancel the tasks of clients whose heartbeats have timed out."""
     state = view.state
     tasks = [
         task
@@ -363,7 +358,7 @@ def _rank_nodes(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> 
 
 
 def _pending_tasks(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
-    """Yield those of these tasks that are still pending."""
+    """Yield the given tasks that are still pending."""
     return (task for task in map(state.tasks.get, task_ids) if task and task.state is TaskState.PENDING)
 
 
@@ -424,8 +419,8 @@ def _plan_placements(
 
 
 def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskClass) -> Occupy | None:
-    """Return the command that starts a task, or None if there is no room for it."""
-    # If a node has given the task back, it probably does so again. For example, its version cannot read the task.
+    """Return the command that starts a task, or None if it fits nowhere."""
+    # A node that returned the task will probably do so again, for example because its version cannot decode it.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
     target = ranking.take(task_class, returned_by, _max_nodes(view, task, task_class))
     if target is None:
@@ -436,10 +431,10 @@ def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskCla
 
 
 def _max_nodes(view: PlanningView, task: Task, task_class: TaskClass) -> float:
-    """Return over how many nodes one plan spreads the tasks of a class.
+    """Return the maximum number of nodes over which one plan spreads a class.
 
-    A message to a node costs the leader more than a short task does. So if the queue has short tasks for many plans,
-    each node gets its share of them in one plan, instead of one task in each plan.
+    A message to a node costs the leader more than a short task does. If the backlog of short tasks spans many plans,
+    each node therefore receives its share in one batch rather than one task per plan.
     """
     indexes = view.state.indexes
     count = len(indexes.queue.get(classify(task.spec) if task_class.avoided else task_class, ()))
@@ -451,15 +446,15 @@ def _max_nodes(view: PlanningView, task: Task, task_class: TaskClass) -> float:
 def _prevent_starvation(
     ranking: Ranking, prefetcher: Prefetcher | None, task: Task, task_class: TaskClass, *, top_owner: bool
 ) -> None:
-    """Make sure that later tasks do not keep this one waiting for ever. It has no room now, and is not reserved.
+    """Keep later tasks from starving one that can be neither placed nor prefetched.
 
     Args:
-        top_owner: other owners wait, but none of them occupies more slots than the owner of this task.
+        top_owner: other owners are waiting, but none occupies more slots than this task's owner.
     """
     hold = ranking.hold(task_class, task.id) if task_class.slots > 1 or task_class.needs is not None else None
     if prefetcher is None:
         return
-    # A slot never becomes free as long as further tasks are reserved on it.
+    # A slot never becomes free while tasks keep being prefetched to it.
     if hold is not None and hold.node:
         if ranking.spare_slots(hold.node) < 0:
             prefetcher.close([hold.node])
@@ -467,19 +462,18 @@ def _prevent_starvation(
             return
     elif task_class.slots > 1 or ranking.is_at_limit(task_class):
         return
-    # The task waits for the first slot that becomes free on any suitable node.
+    # The task needs the first slot that frees up on any suitable node.
     names = [node.name for node in prefetcher.open_nodes() if ranking.fits_except_slots(node, task_class)]
     if names and top_owner:
-        prefetcher.close_for(task_class.owner)  # the other owners would get their slots back anyway
+        prefetcher.close_for(task_class.owner)  # the other owners would win their slots back anyway
     else:
         prefetcher.close(names)
 
 
 def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int]]:
-    """Return the delayed tasks that may start now, as queue keys by class.
+    """Return the queue keys, by class, of up to ``limit`` tasks whose delay has elapsed, earliest first.
 
-    They are not in the queue yet: only applying the next entry moves them there. At most ``limit`` tasks are returned:
-    those that have waited the longest.
+    These tasks enter the queue only when the next entry is applied.
     """
     keys: dict[TaskClass, list[int]] = {}
     for count, key in enumerate(state.indexes.delayed):
@@ -495,12 +489,12 @@ def due_tasks(state: State, now_ms: int, limit: int) -> dict[TaskClass, list[int
 def place_new_tasks(
     view: PlanningView, observations: Observations, batch: Sequence[Command], now_ms: int
 ) -> tuple[OccupyNew, ...]:
-    """Return commands that start tasks in the same log entry that creates them, which saves one log round trip.
+    """Place tasks in the same entry that creates them, saving a commit round trip.
 
-    A task is started this way only if no older task can start, and only on a slot that is not kept for one.
+    This fast path applies only if no queued task can start, and never uses slots held for one.
 
     Args:
-        batch: the commands of the entry, in order.
+        batch: the entry's commands, in order.
     """
     state = view.state
     if not state.indexes.free:
@@ -512,7 +506,7 @@ def place_new_tasks(
         and not command.after
         and not command.spec.inputs
         and not command.spec.delay_ms
-        and command.spec.needs is None  # ``InFlight`` could not count them, because the tasks have no ids yet
+        and command.spec.needs is None  # ``InFlight`` tracks resources by task id, which is not yet assigned
         and not command.spec.cron
     ]
     if not submits:

@@ -1,12 +1,10 @@
-"""Reservations: a task gets a slot on which another task still runs, and starts when that task ends.
+"""Prefetching: queue a task on a busy slot, so that it starts as soon as its predecessor finishes.
 
-This module decides which tasks get a reservation, on which slot, and when the reservation is withdrawn. It is part of
-the planner: nothing here is in the log.
+This module decides which tasks to prefetch, to which slot, and when to retract them. Its state is leader-local.
 
-A reservation saves two log round trips between the end of one task and the start of the next. In return, the task
-cannot start on another slot that becomes free earlier. So reservations are made only where the wait is short: after
-tasks of kinds that have been short so far. A reservation is withdrawn if the wait is longer than expected or another
-slot is idle.
+Prefetching saves two commit round trips between consecutive tasks, at the risk of head-of-line blocking: the task
+cannot use another slot that frees up sooner. Tasks are therefore prefetched only behind kinds that have been short so
+far, and are retracted if the wait exceeds expectations or another slot is idle.
 """
 
 from __future__ import annotations
@@ -31,23 +29,23 @@ from raftd.scheduler.state.replies import (
 )
 
 MAX_WAIT_US = 200_000
-"""The maximum expected wait of a reserved task.
+"""Maximum expected wait for a prefetched task.
 
-The leader reserves an occupied slot for further tasks until their expected wait reaches this value. It adds more tasks
-when the wait has fallen to half of the value. So it adds many tasks at once if each runs only for a short time.
+This is a high watermark: the leader fills a slot up to it, and refills once the wait has dropped to half. Very short
+tasks are thus sent in large batches.
 """
 
 OVERDUE_MS = 500
-"""If a task runs for longer than this, the tasks that are reserved on its slot may move to other slots."""
+"""Once a task has run this long, the tasks prefetched behind it are retracted unconditionally."""
 
 LATE_MS = 30
-"""If a task runs for longer than this, the tasks that are reserved on its slot move to idle slots."""
+"""Once a task has run this long, the tasks prefetched behind it move to idle slots, if there are any."""
 
 MIN_RETRACT_WAIT_US = 10_000
-"""If a reserved task is expected to wait for less than this, it keeps its slot: moving it would take just as long."""
+"""A prefetched task with a shorter expected wait stays put, because moving it would take just as long."""
 
 TASK_SWITCH_US = 300
-"""The time between two tasks on one slot, which is added to each run time."""
+"""The gap between consecutive tasks on a slot, added to every run time estimate."""
 
 _MEASURED = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
@@ -55,48 +53,45 @@ Kinds = tuple[str, ...]
 """The task kinds that a node offers."""
 
 SlotEntry = tuple[int, str, int]
-"""The expected wait in microseconds, the node name and the slot."""
+"""Expected wait in microseconds, node name and slot."""
 
 
 class RunTimeEstimator:
-    """The recent run times of tasks of each kind, as this leader has observed them."""
+    """An exponentially weighted moving average of the run times that this leader has observed, per task kind."""
 
     def __init__(self) -> None:
         self._estimates_us: dict[str, int] = {}
 
     def observe(self, task: Task) -> None:
-        """Update the run time of the task's kind after its latest attempt has ended."""
+        """Update the estimate from a task's just-finished attempt."""
         attempt = task.attempts[-1]
         if attempt.outcome not in _MEASURED or not 0 < attempt.started_at_ms <= attempt.ended_at_ms:
             return
         run_us = 1_000 * (attempt.ended_at_ms - attempt.started_at_ms)
         estimate_us = self._estimates_us.get(task.spec.kind, run_us)
-        # Increase the estimate quickly and reduce it slowly. If it is too low, a task is reserved on a slot that stays
-        # occupied for long. The time that this task then waits is more than several good reservations save.
+        # Rise quickly and decay slowly. An underestimate strands a task behind a long one, which costs more than
+        # several good prefetches save.
         weight = 2 if run_us > estimate_us else 8
         self._estimates_us[task.spec.kind] = estimate_us + (run_us - estimate_us) // weight
 
     def estimate_us(self, kind: str) -> int | None:
-        """Return how many microseconds a task of this kind occupies its slot.
-
-        None if this is unknown, or too long to reserve another task on the slot (``MAX_WAIT_US``).
-        """
+        """Return how long a task of this kind occupies a slot, or None if unknown or above ``MAX_WAIT_US``."""
         run_us = self._estimates_us.get(kind)
         return None if run_us is None or run_us > MAX_WAIT_US else run_us + TASK_SWITCH_US
 
 
 class Prefetcher:
-    """The occupied slots on which a further task may be reserved, the one with the shortest wait first.
+    """Tracks the busy slots that can accept a prefetched task, ordered by expected wait.
 
-    A leader uses one object for all plans of its term. Each plan examines only the nodes that have changed since the
-    last one, so its cost depends on the number of changes, not on the number of nodes.
+    One instance lives for a leader's whole term. Each plan rescans only the dirty nodes, so its cost scales with the
+    number of changes rather than the cluster size.
 
     Args:
-        names: the nodes that the first plan examines.
+        names: the nodes that are initially dirty.
 
     Attributes:
-        run_times: recent run times by task kind.
-        looks: how often the current plan has looked at a slot.
+        run_times: run time estimates by task kind.
+        probes: the number of slots checked in the current plan.
     """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
@@ -105,18 +100,18 @@ class Prefetcher:
         self._depths: dict[tuple[str, int], int] = {}
         self._entries: dict[str, tuple[Kinds, list[SlotEntry]]] = {}
         self._ranked: dict[Kinds, OrderedKeys[SlotEntry]] = {}
-        # These collections are valid for the current plan only.
+        # Per-plan state, reset by ``begin_plan``.
         self.probes = 0
         self._excluded: AbstractSet[str] = frozenset()
         self._closed: set[str] = set()
         self._closed_for: set[str] = set()
 
     def mark_dirty(self, name: str) -> None:
-        """Examine this node again in the next plan."""
+        """Rescan a node in the next plan."""
         self._dirty[name] = None
 
     def observe(self, effects: Iterable[Effect]) -> None:
-        """Record the run times of ended tasks, and which nodes have changed and must be examined in the next plan."""
+        """Update the run time estimates and the dirty nodes from applied effects."""
         for effect in effects:
             match effect:
                 case Assigned() | SlotFreed() | StopRequested() | WaitingChanged():
@@ -137,12 +132,12 @@ class Prefetcher:
         excluded: AbstractSet[str],
         now_ms: int,
     ) -> None:
-        """Examine the nodes that have changed, at the start of a plan.
+        """Reset the per-plan state and rescan the dirty nodes.
 
         Args:
-            coming: tasks that are being reserved, by node name and slot.
-            stopping: tasks that are being asked to stop.
-            excluded: names of nodes on which nothing may be placed.
+            in_flight: tasks being prefetched, by node name and slot.
+            stopping: tasks with in-flight stop requests.
+            excluded: names of nodes that must receive no tasks.
         """
         self._state, self._now_ms = state, now_ms
         self._excluded, self.probes = excluded, 0
@@ -155,8 +150,8 @@ class Prefetcher:
             if node is None or not node.is_ready:
                 continue
             if node.added_slots and node.active_count > node.slots:
-                # While a task of this node waited for other tasks, one more task was started here. Now the first one
-                # continues, so too many tasks run on this node. One must end before another one can start.
+                # The node is oversubscribed: a waiting task resumed after another was started in its place. One must
+                # finish before the next can start.
                 continue
             entries: list[SlotEntry] = []
             for slot, running_id in enumerate(node.executing):
@@ -172,7 +167,7 @@ class Prefetcher:
                 self._add(node, entries)
 
     def _expected_wait_us(self, state: State, node: Node, slot: int, proposed: Iterable[int]) -> int | None:
-        """Return how long a further task would wait on this slot; None if no task should be reserved there."""
+        """Return how long one more task would wait on a slot, or None if nothing should be prefetched there."""
         running = state.tasks[node.executing[slot] or 0]
         attempt = running.attempts[-1]
         if attempt.stopping is not None or attempt.extra_slots:
@@ -188,7 +183,7 @@ class Prefetcher:
 
     def _drop(self, name: str) -> None:
         kinds, entries = self._entries.pop(name, ((), []))
-        # ``_ranked`` has no entry for these kinds if no node that offers them has a reservable slot.
+        # The group is absent if none of its nodes has a slot open for prefetching.
         ranked = self._ranked.get(kinds)
         if ranked is None:
             return
@@ -199,25 +194,25 @@ class Prefetcher:
             del self._ranked[kinds]
 
     def open_nodes(self) -> list[Node]:
-        """Return the nodes on which the rest of this plan may reserve tasks."""
+        """Return the nodes that are still open for prefetching in this plan."""
         if len(self._closed) == len(self._entries):
             return []
         return [self._state.nodes[name] for name in self._entries if name not in self._closed]
 
     def close(self, names: Iterable[str]) -> None:
-        """Do not reserve any more tasks on these nodes until the next plan, so that their slots become free."""
+        """Stop prefetching to these nodes for the rest of the plan, so that their slots can drain."""
         self._closed.update([name for name in names if name in self._entries])
 
     def close_for(self, owner: str) -> None:
-        """Do not reserve any more tasks of this owner until the next plan."""
+        """Stop prefetching an owner's tasks for the rest of the plan."""
         self._closed_for.add(owner)
 
     def accepts(self, task: Task) -> bool:
-        """Return whether a task may be reserved. The others, for example long ones, have to wait for a free slot."""
+        """Return whether a task is eligible for prefetching. Others, such as long tasks, wait for a free slot."""
         return self.run_times.estimate_us(task.spec.kind) is not None and _may_prefetch(task)
 
     def record_placement(self, name: str, slot: int, task_class: TaskClass) -> None:
-        """Allow reservations on a slot on which this plan has just placed a task."""
+        """Allow prefetching behind a task that this plan has just placed."""
         state = self._state
         run_us = self.run_times.estimate_us(task_class.kind)
         if run_us is not None and state.settings.reserve_depth:
@@ -226,10 +221,10 @@ class Prefetcher:
             self._dirty[name] = None
 
     def take(self, task_class: TaskClass) -> tuple[str, int, int] | None:
-        """Choose a slot on which another task still runs, for a task that this object ``accepts``.
+        """Pick the busy slot with the shortest wait for an eligible task (see ``accepts``).
 
         Returns:
-            Node name, incarnation and slot; None if the task gets no reservation now.
+            Node name, incarnation and slot, or None if the task cannot be prefetched now.
         """
         run_us = self.run_times.estimate_us(task_class.kind)
         if run_us is None or len(self._closed) == len(self._entries) or task_class.owner in self._closed_for:
@@ -250,8 +245,8 @@ class Prefetcher:
         if wait_us + run_us <= MAX_WAIT_US and depth < self._state.settings.reserve_depth:
             self._add(node, [(wait_us + run_us, name, slot)])
             self._depths[name, slot] = depth
-        # The leader may drop this reservation without proposing it. Then the slot is still reservable, but no change of
-        # the state shows that. So examine the node again in the next plan.
+        # The leader may drop this command without proposing it. No effect would then show that the slot is still open,
+        # so force a rescan.
         self._dirty[name] = None
         return name, node.incarnation, slot
 
@@ -279,8 +274,8 @@ class Prefetcher:
             ):
                 best = entry
                 break
-        # A slot stays overdue until its node changes, and then ``begin_plan`` examines it again. If the leader is late,
-        # all slots seem overdue: it must not look at them again for each task.
+        # Drop overdue slots until their node changes and ``begin_plan`` rescans it. To a lagging leader every slot
+        # looks overdue, and it must not probe them all again for each task.
         for entry in overdue:
             self._ranked[kinds].remove(entry)
             self._entries[entry[1]][1].remove(entry)
@@ -289,12 +284,11 @@ class Prefetcher:
 
 
 def _may_prefetch(task: Task) -> bool:
-    """Return whether a task may be reserved, which means that it waits on a node for one busy slot.
+    """Return whether a task can safely be prefetched.
 
-    A task that needs more than a slot cannot wait for just that. A task that may have started before is not reserved
-    either. The reason: if a node is lost, this does not count as a crash of its reserved tasks, because the leader does
-    not know that they have started. But one of them may have started and killed the node. If this task were reserved
-    each time, it could kill one node after the other, and never reach its crash limit.
+    It must need exactly one slot and no other resources, and must have had no chance to start before. Node loss is not
+    charged as a crash to prefetched tasks, because the leader does not know that they started. A poison task that was
+    prefetched every time could thus kill node after node without ever reaching its crash limit.
     """
     return (
         task.spec.slots == 1
@@ -318,16 +312,14 @@ def plan_retractions(
     now_ms: int,
     missing: MissingModules,
 ) -> Iterator[MarkStopping]:
-    """Yield commands that withdraw reserved tasks which should not wait any longer.
+    """Yield commands that retract prefetched tasks that are better off elsewhere.
 
-    A task is withdrawn if the task that runs on its slot takes too long. It is also withdrawn if it would wait long
-    although another slot is idle and could run it now, and no pending task needs that slot.
-
-    This function skips nodes that accept no new attempts. ``planner._drains`` withdraws their reserved tasks.
+    A task is retracted if its slot's running task is overdue or stopping, or if it faces a long wait while a suitable
+    slot is idle and no queued task needs that slot. Cordoned and draining nodes are left to ``planner._plan_drains``.
 
     Args:
-        stopping: tasks that are being asked to stop.
-        excluded: names of nodes on which nothing may be placed.
+        stopping: tasks with in-flight stop requests.
+        excluded: names of nodes that must receive no tasks.
     """
     idle: dict[TaskClass, int] = {}
     for name in state.indexes.prefetching:
@@ -341,7 +333,7 @@ def plan_retractions(
             stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
             if not stalled and not state.indexes.free:
                 continue  # no other slot is idle
-            # A task that has run for long will probably need as long again.
+            # Assume that a late task will run as long again.
             elapsed_ms = now_ms - running.attempts[-1].occupied_at_ms
             wait_us = 1_000 * elapsed_ms if elapsed_ms > LATE_MS else 0
             for ahead, task_id in zip((running.id, *queued), queued, strict=False):

@@ -1,4 +1,4 @@
-"""The rules that apply commands. Only they change the state, and each must give the same result on every node.
+"""Deterministic command handlers ("rules"), the only code that mutates the replicated state.
 
-Open ``machine`` first: it says what a rule may depend on, and lists the rule for each command.
+Start with ``state_machine``, which defines what a rule may depend on and maps each command to its rule.
 """

@@ -1,7 +1,8 @@
-"""``--after-each``: each task of an array depends on its partner, the task of an earlier array with the same index.
+"""``--after-each``: element-wise dependencies between job arrays.
 
-The condition ``EACH`` exists only in the submission. The records of the new tasks have ordinary dependencies on single
-tasks, and they take files of the earlier array (``j3:*.bam``) only from their partners.
+Each task depends on its *partner*, the upstream array's task with the same index. ``Condition.EACH`` appears only in
+the submission: it is expanded into ordinary task dependencies, and inputs that refer to the upstream array
+(``j3:*.bam``) are rewritten to refer to the partner.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _MATCH_HINT = "give both arrays the same values in the same order, or use --afte
 def resolve_pairwise(
     state: State, spec: TaskSpec, array: ArraySpec, after: Sequence[Dependency]
 ) -> list[ResolvedTask] | Rejection:
-    """Return the tasks of a new array with their dependencies, or why it is refused."""
+    """Expand a new array into tasks, resolving each one's dependencies and inputs against its partners."""
     if array.size > state.settings.max_array:
         return Rejection(
             "invalid_request",
@@ -53,16 +54,16 @@ def resolve_pairwise(
         tasks.append((task, resolution))
     specs = list(
         dict.fromkeys([task[0] for task, _ in tasks])
-    )  # they differ if their inputs name their partners
+    )  # specs differ if their inputs refer to partners
     rejection = validate_queue_bytes(state, specs, array_bytes(array, spec, state.settings))
     return rejection or validate_named_limits(state, specs) or tasks
 
 
 def with_job_limit(spec: TaskSpec, job_id: int, max_running: int) -> TaskSpec:
-    """Return a spec with a named limit in place of the ``max_running`` of a job; 0 means no limit.
+    """Return ``spec`` with a job's ``max_running`` (0 for unlimited) expressed as a named limit.
 
-    ``max_running`` gives turns in the order of the ids, also to a task that still waits for its partner. And it does
-    not hold for tasks outside of the job.
+    ``Job.max_running`` releases tasks in id order, even those still blocked on their partner, and does not cover tasks
+    outside the job. A named limit has neither drawback.
     """
     if not max_running:
         return spec
@@ -72,7 +73,7 @@ def with_job_limit(spec: TaskSpec, job_id: int, max_running: int) -> TaskSpec:
 
 
 def _find_partners(state: State, job_id: int, array: ArraySpec, owner: str) -> list[int] | Rejection:
-    """Return the id of the partner in a job for each task of an array, or why there are none."""
+    """Return the id of each array task's partner in the upstream job, or reject the array if they do not line up."""
     job = state.jobs.get(job_id)
     if job is None:
         return job_not_found(job_id)
@@ -96,7 +97,7 @@ def _find_partners(state: State, job_id: int, array: ArraySpec, owner: str) -> l
                 f"--after-each needs the task of j{job_id} with the index {index}, whose record was deleted"
             )
             return Rejection("task_not_found", message, f"--after j{job_id}")
-        # Comparing the values would tell whether a guess at those of another owner is right.
+        # The comparison would be an oracle for guessing another owner's values.
         if array.parameters and partner.spec.owner != owner:
             message = f"--after-each cannot compare your values with those of {task_label(state, partner.id)}"
             return Rejection(
@@ -111,7 +112,7 @@ def _find_partners(state: State, job_id: int, array: ArraySpec, owner: str) -> l
 
 
 def _describe_mismatch(partner: Task, array: ArraySpec, index: int) -> str:
-    """Return how the task of an array with this index differs from its partner; empty if they match."""
+    """Describe the first parameter whose value at ``index`` differs from the partner's, or return "" if all match."""
     upstream = {value.name: value.text for value in partner.values}
     for value in array.values_at(index):
         if (text := upstream.get(value.name, value.text)) != value.text:

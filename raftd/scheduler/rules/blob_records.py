@@ -1,7 +1,7 @@
-"""The directory of blobs: which nodes hold which blobs, their names, and which ones can be deleted.
+"""The replicated blob directory: replica locations, blob names and garbage collection.
 
-The bytes themselves are in ``raftd.blobs``. A blob is kept as long as a task or a name refers to it, and for
-``Settings.blob_retention_ms`` after that. Then the leader proposes to forget it, and the nodes delete their copies.
+The data itself lives in ``raftd.blobs``. A blob is retained while a task or name references it, plus
+``Settings.blob_retention_ms``. The leader then proposes ``ForgetBlobs``, and the nodes delete their replicas.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 def is_valid_digest(digest: str) -> bool:
-    """Return whether this is a BLAKE3 digest as the blob store writes it: 64 lower-case hex digits."""
+    """Return whether ``digest`` is a canonical BLAKE3 digest: 64 lowercase hex digits."""
     return _DIGEST.fullmatch(digest) is not None
 
 
 def is_valid_ref(ref: BlobRef) -> bool:
-    """Return whether the digest and the numbers of a reference are possible."""
+    """Return whether a reference has a valid digest and all numeric fields in range."""
     fits = 0 <= ref.mode < 2**32 and -(2**63) <= ref.modified_ns < 2**63
     return fits and is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
 
 
 def find_blob(state: State, digest: str) -> BlobRecord | None:
-    """Return the record of a blob, or None. Unlike ``State.blob``, this accepts any text."""
+    """Look up a blob record. Unlike ``State.blob``, this tolerates a malformed digest."""
     return state.blob(digest) if is_valid_digest(digest) else None
 
 
 def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
-    """Record that nodes have stored a blob, or that an attempt will store it."""
+    """Record new replicas of a blob, or pin a blob that an attempt is about to store."""
     state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
         return Rejection("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
@@ -62,7 +62,7 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     if not (command.holders or command.task_id) and is_lost(state, ref.digest):
         return _lost_error(ref.digest)
     if old is not None and command.is_copy:
-        # A repair is not a use. Otherwise each replacement of a member would start the retention time again.
+        # Repair does not count as use, or every member replacement would restart the retention period.
         holders = _durable_holders(state, {*old.holders, *command.holders})
         state.put_blob(replace(old, holders=holders))
         return Recorded(ref.digest, holders)
@@ -72,13 +72,13 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
 def record_holders(
     state: State, ref: BlobRef, holders: tuple[str, ...], *, is_payload: bool = False
 ) -> tuple[str, ...]:
-    """Record that these nodes have a blob. Unknown names, removed members and temporary workers are ignored.
+    """Add replica holders to a blob's record, ignoring unknown nodes, removed members and temporary workers.
 
     Args:
         is_payload: see ``BlobRecord``.
 
     Returns:
-        The names of all nodes that have the blob, sorted.
+        The sorted names of all holders.
     """
     old = state.blob(ref.digest)
     ref = old.ref if old else ref
@@ -91,7 +91,7 @@ def record_holders(
 
 
 def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
-    """Return those of these nodes that can be holders, sorted."""
+    """Return the sorted subset of ``names`` whose replicas count as durable."""
     members = {member.name for member in state.members}
     others = filter(None, map(state.nodes.get, names - members))
     workers = {
@@ -101,7 +101,7 @@ def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
 
 
 def drop_copies(ctx: ApplyContext, command: DropCopies) -> Reply:
-    """Take a member off the holders of blobs, and reply of how many. A record without holders stays."""
+    """Unregister a member's replicas and reply with their number. A record outlives its last replica."""
     count = 0
     for digest in command.digests:
         if (record := find_blob(ctx.state, digest)) is not None and command.name in record.holders:
@@ -115,13 +115,13 @@ def _without_holder(record: BlobRecord, name: str) -> BlobRecord:
 
 
 def is_lost(state: State, digest: str) -> bool:
-    """Return whether a blob has a record, but no copy. Storing the same bytes again repairs this."""
+    """Return whether a recorded blob has no replica left. Storing the same content again restores it."""
     record = state.blob(digest)
     return record is not None and not record.holders
 
 
 def is_missing_from_backup(state: State, digest: str) -> bool:
-    """Return whether tasks or names refer to a blob that was not in the backup from which the cluster was made."""
+    """Return whether a referenced blob was missing from the backup that this cluster was restored from."""
     return (
         state.epoch > FIRST_EPOCH
         and state.blob(digest) is None
@@ -130,7 +130,7 @@ def is_missing_from_backup(state: State, digest: str) -> bool:
 
 
 def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
-    """Return whether no task and no name has referred to a blob for ``Settings.blob_retention_ms``."""
+    """Return whether a blob has been unreferenced for ``Settings.blob_retention_ms``."""
     return (
         blob_key(record.ref.digest) not in state.indexes.blob_refcounts
         and now_ms - record.used_at_ms >= state.settings.blob_retention_ms
@@ -138,13 +138,13 @@ def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
 
 
 def is_needed_on(state: State, digest: str, node: str) -> bool:
-    """Return whether a node must keep its copy of a blob: it is a holder, or something refers to the blob."""
+    """Return whether a node must keep its replica: it is a recorded holder, or the blob is referenced."""
     record = state.blob(digest)
     return blob_key(digest) in state.indexes.blob_refcounts or (record is not None and node in record.holders)
 
 
 def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
-    """Delete the records of unused blobs, and reply how many. The nodes then delete the bytes."""
+    """Delete the records of unused blobs and reply with their number. The nodes then delete the data."""
     state = ctx.state
     count = 0
     for digest in command.digests:
@@ -158,9 +158,9 @@ def forget_blobs(ctx: ApplyContext, command: ForgetBlobs) -> Reply:
 
 
 def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
-    """Give a blob a name. Do nothing if it already has this name.
+    """Bind a name to a blob. Idempotent.
 
-    A name always refers to the same bytes. So a removed name can be given again, but only to the same blob.
+    Bindings are immutable: a removed name can be bound again, but only to the same blob.
     """
     state, name = ctx.state, command.name
     if not 0 < len(name) <= MAX_NAME_CHARS:
@@ -186,7 +186,7 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
 
 
 def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
-    """Remove a name. Its blob is deleted when nothing else refers to it."""
+    """Remove a name. The blob is garbage-collected once nothing else references it."""
     old = ctx.state.blob_names.get(command.name)
     if old is None or old.removed:
         return Rejection("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
@@ -195,7 +195,7 @@ def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
 
 
 def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection | None:
-    """Return why a task cannot read these files, or None."""
+    """Check the number of input files, and that each has at least one replica."""
     if len(files) > MAX_FILES:
         return Rejection("invalid_request", f"the task has {len(files)} files, the limit is {MAX_FILES}")
     for name, digest in files:
@@ -221,7 +221,7 @@ def _lost_error(digest: str, purpose: str = "") -> Rejection:
 
 
 def remove_holder(state: State, name: str) -> None:
-    """Record that a node no longer has any blob. Otherwise, a new node with the same name would seem to have them."""
+    """Unregister all of a node's replicas, so that a new node with the same name does not inherit them."""
     groups = state.indexes.blobs_by_holders
     for key in [key for holders, keys in groups.items() if name in holders for key in keys]:
         state.put_blob(replace(_without_holder(state.blobs[key], name), last_removed=name))

@@ -1,7 +1,7 @@
-"""Cancel, MarkStopping and Expire: how a command ends a task, or asks its attempt to stop.
+"""Cancel, MarkStopping and Expire: task cancellation, stop requests and queue timeouts.
 
-A pending task ends at once. A running attempt is only marked, because its process may still be running. Its slot stays
-occupied until the node reports the end of the attempt (the command Vacate), or until the node is lost.
+A pending task finishes immediately. A running attempt is only marked as stopping, because its process may still be
+alive. Its slot stays occupied until the node reports the outcome (Vacate) or is lost.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftd.scheduler.state.replies import (
 _WITHOUT_ATTEMPT = (TaskState.PENDING, TaskState.SCHEDULED)
 
 MAX_REVIVABLE = 1_000_000
-"""The maximum size of ``Indexes.revivable``. It does not count towards the queue, which would stay full for days."""
+"""Maximum size of ``Indexes.revivable``. Counting it against the queue limit would keep the queue full for days."""
 
 
 _PRECEDENCE = {
@@ -41,18 +41,17 @@ _PRECEDENCE = {
     StopReason.TIMED_OUT: 2,
     StopReason.CANCELLED: 3,
 }
-"""If an attempt is asked to stop for several reasons, the one with the highest number in this table counts. So an
-attempt that has exceeded its run timeout counts as failed, even if its node is drained afterwards. And a cancelled task
-stays cancelled."""
+"""When an attempt has several stop reasons, the highest wins: a timed-out attempt counts as failed even if its node is
+drained later, and cancellation overrides everything."""
 
 
 def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
-    """Cancel a task, or a job with its retries. Tasks that have ended do not change, and the command still succeeds."""
+    """Cancel a task, or a job and its retries. Cancelling a finished task succeeds and leaves its outcome unchanged."""
     reason = command.reason[:MAX_REASON_CHARS] or stored_strings.cancelled_by(command.by)
     task = find_task_or_job(ctx.state, command.task_id, command.job_id)
     if isinstance(task, Rejection):
         return task
-    for dependent in revivable_tasks(ctx.state, task):  # no retry requeues what the user has cancelled
+    for dependent in revivable_tasks(ctx.state, task):  # a retry must not undo an explicit cancellation
         ctx.state.amend_task(dependent, replace(dependent, revivable=False))
     if isinstance(task, Job):
         return Affected(stop_job(ctx, task, reason) + _stop_retries(ctx, task, reason), None)
@@ -61,7 +60,7 @@ def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
 
 
 def revivable_tasks(state: State, target: Task | Job) -> Iterator[Task]:
-    """Yield those of the named tasks that a retry of their failed dependency would requeue."""
+    """Yield the target's tasks that would be requeued if their failed dependency were retried."""
     task_ids = target.task_ids if isinstance(target, Job) else range(target.id, target.id + 1)
     summaries = state.tasks.summaries(task_ids) if state.indexes.revivable else ()
     for task_id in [row.id for row in summaries if row.state in (TaskState.FAILED, TaskState.CANCELLED)]:
@@ -71,7 +70,7 @@ def revivable_tasks(state: State, target: Task | Job) -> Iterator[Task]:
 
 
 def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> Task | Job | Rejection:
-    """Return the task or the job that a command names, or why there is none. One of the two ids must be None."""
+    """Look up a command's target. Exactly one of the two ids must be set."""
     if task_id is not None and job_id is None:
         return state.tasks.get(task_id) or task_not_found(task_id)
     if job_id is not None and task_id is None:
@@ -80,7 +79,7 @@ def find_task_or_job(state: State, task_id: int | None, job_id: int | None) -> T
 
 
 def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
-    """Ask the current attempt of a task to stop."""
+    """Request that a task's current attempt stop."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
         return task_not_found(command.task_id)
@@ -100,7 +99,7 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
 
 
 def expire(ctx: ApplyContext, command: Expire) -> Reply:
-    """Fail a pending task that has never started and whose queue timeout has passed."""
+    """Fail a pending task that did not start within its queue timeout."""
     task = ctx.state.tasks.get(command.task_id)
     if task is None:
         return task_not_found(command.task_id)
@@ -114,11 +113,7 @@ def expire(ctx: ApplyContext, command: Expire) -> Reply:
 
 
 def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
-    """Cancel the pending tasks of a job and ask the running ones to stop.
-
-    Returns:
-        How many tasks this has changed.
-    """
+    """Cancel a job's pending tasks and stop its running ones. Return the number of tasks affected."""
     if job.finished_at_ms or job.stopping:
         return 0
     job = replace(job, stopping=True, changed_index=ctx.index)
@@ -133,35 +128,35 @@ def stop_job(ctx: ApplyContext, job: Job, reason: str) -> int:
 
 
 def _stop_retries(ctx: ApplyContext, job: Job, reason: str, *, standalone_only: bool = False) -> int:
-    """Cancel ``State.unfinished_retries``. Return how many tasks this has changed."""
+    """Cancel a job's ``State.unfinished_retries``. Return the number of tasks affected."""
     task_ids = ctx.state.unfinished_retries(job, standalone_only=standalone_only)
     return sum([_cancel(ctx, ctx.state.tasks[task_id], reason) for task_id in task_ids])
 
 
 def retract(ctx: ApplyContext, task: Task, reason: str) -> None:
-    """Ask the node of a reserved task to give it back. The node may have started it already."""
+    """Request the retraction of a prefetched task. Its node may already have started it."""
     _request_stop(ctx, task, StopReason.WITHDRAWN, reason)
 
 
 def _cancel(ctx: ApplyContext, task: Task, reason: str) -> bool:
-    """Cancel a pending task, or ask its attempt to stop. Return whether the task has changed."""
+    """Cancel a pending task, or request that its attempt stop. Return whether anything changed."""
     if task.state in _WITHOUT_ATTEMPT:
         finish_pending(ctx, task, TaskState.CANCELLED, reason)
         return True
-    # A reserved attempt is asked to stop as well, because its executor may have started it.
+    # A prefetched attempt needs a stop request too, because its executor may have started it.
     return task.current is not None and _request_stop(ctx, task, StopReason.CANCELLED, reason)
 
 
 def enforce_max_failures(ctx: ApplyContext, job: Job) -> None:
-    """Stop a job if it has reached its limit of failed tasks."""
+    """Stop a job that has reached ``max_failures``."""
     if job.max_failures and job.failed >= job.max_failures:
-        if not job.stopping:  # otherwise, the user has asked for the retries after the stop
+        if not job.stopping:  # spare retries that the user requested after the job was stopped
             _stop_retries(ctx, job, _limit_reason(job), standalone_only=True)
         stop_job(ctx, job, _limit_reason(job))
 
 
 def count_failed_retry(ctx: ApplyContext, job: Job) -> None:
-    """Count the failure of a retry without a job of its own. At ``max_failures``, stop all such retries."""
+    """Count a failed standalone retry (one with no job of its own). At ``max_failures``, stop all such retries."""
     ctx.state.put_job(replace(job, failed_again=(job.failed_again + 1) % job.max_failures))
     if job.failed_again + 1 == job.max_failures:
         _stop_retries(ctx, job, _limit_reason(job), standalone_only=True)
@@ -174,7 +169,7 @@ def _limit_reason(job: Job) -> str:
 def finish_pending(
     ctx: ApplyContext, task: Task, state: TaskState, reason: str, *, revivable: bool = False
 ) -> None:
-    """End a pending task or a schedule, which have no current attempt. For ``revivable``, see ``Task``."""
+    """Move a pending task or a schedule to a terminal state. See ``Task`` for ``revivable``."""
     if revivable and len(ctx.state.indexes.revivable) + len(task.after) > MAX_REVIVABLE:
         revivable, reason = False, stored_strings.NOT_REVIVABLE.format(reason=reason)
     finished = replace(task, state=state, reason=reason, finished_at_ms=ctx.now_ms, changed_index=ctx.index)
@@ -188,7 +183,7 @@ def finish_pending(
 
 
 def _request_stop(ctx: ApplyContext, task: Task, stopping: StopReason, reason: str) -> bool:
-    """Ask the current attempt to stop; return False if an earlier request has the same or a higher precedence."""
+    """Mark the current attempt as stopping. Return False if an earlier request has equal or higher precedence."""
     attempt = task.attempts[-1]
     if attempt.stopping is not None and _PRECEDENCE[attempt.stopping] >= _PRECEDENCE[stopping]:
         return False

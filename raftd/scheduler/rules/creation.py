@@ -1,9 +1,9 @@
-"""Create the records of tasks and jobs.
+"""Creation of task and job records.
 
-An array can be large. If one entry created 100,000 tasks, every node would do nothing else for a second, and heartbeats
-would be late. So only the first ``Settings.max_array`` tasks of an array get their records with the array. When one of
-them has ended, the next task gets its record, in the same entry. The same holds for the end of an array: cancelling it
-changes only the records that exist, and counts the other tasks.
+Large arrays are materialized lazily. Creating 100,000 tasks in one entry would block every node for a second and delay
+heartbeats, so only the first ``Settings.max_array`` records are created at submission. Each entry that finishes one of
+these tasks materializes the next. Cancellation is bounded likewise: it updates the existing records and merely counts
+the rest.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange, Task
 from raftd.scheduler.state.sizes import values_bytes
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
-"""The spec of a task, and its index and values in its array."""
+"""A task's spec, array index and parameter values."""
 
 ResolvedTask: TypeAlias = tuple[ArrayTask, Resolution]
-"""A new task with dependencies of its own."""
+"""A new task with its individually resolved dependencies."""
 
 
 def add_task(
@@ -52,11 +52,11 @@ def add_task(
     released_at_ms: int = 0,
     schedule: Schedule | None = None,
 ) -> Task:
-    """Create a pending task, or a schedule.
+    """Create a pending task or a schedule.
 
     Args:
-        submitted_at_ms: when its array was submitted; None for now.
-        released_at_ms: when the last dependency of its array ended; 0 if there was none.
+        submitted_at_ms: the array's submission time; defaults to now.
+        released_at_ms: when the array's last dependency finished; 0 if it had none.
     """
     if submitted_at_ms is None:
         submitted_at_ms = ctx.now_ms
@@ -89,7 +89,7 @@ def add_task(
 
 
 def add_clones(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, str]]) -> None:
-    """Create copies of a new task, with the next ids and these specs and request ids (``State.add_similar``)."""
+    """Clone a new task once per (spec, request id) pair, with consecutive ids. See ``State.add_similar``."""
     tasks = [
         replace(task, id=task_id, spec=spec, request_id=request_id)
         for task_id, (spec, request_id) in enumerate(copies, task.id + 1)
@@ -114,10 +114,10 @@ def add_job(
     max_running: int = 0,
     large: ArraySpec | None = None,
 ) -> int:
-    """Create a job, and count all its tasks as pending. The caller creates the tasks afterwards.
+    """Create a job with all its tasks counted as pending, and return its id. The caller creates the tasks.
 
     Args:
-        large: its array, if only the first ``Settings.max_array`` tasks get their records now.
+        large: the job's array, if it is materialized lazily.
     """
     state = ctx.state
     job = Job(
@@ -156,11 +156,11 @@ def add_array(
     after: tuple[Dependency, ...] = (),
     cancel_reason: str = "",
 ) -> int:
-    """Create the job of an array and its first tasks, and reserve ids for the others. Return the id of the job.
+    """Create an array's job and initial tasks, and reserve ids for the rest. Return the job id.
 
     Args:
-        after: what the tasks depend on.
-        cancel_reason: why the tasks can never run; or empty.
+        after: dependencies shared by all tasks.
+        cancel_reason: if not empty, why the tasks can never run.
     """
     state = ctx.state
     count = min(array.size, state.settings.max_array)
@@ -199,7 +199,7 @@ def add_array(
 def add_resolved(
     ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTask], job_id: int | None
 ) -> None:
-    """Create tasks with the next ids. Those without a job keep their indexes, because their programs may read them."""
+    """Create tasks with consecutive ids. They keep their array index even without a job, since programs read it."""
     state = ctx.state
     limit = 0 if job_id is None else state.jobs[job_id].max_running
     for position, ((spec, index, values), resolution) in enumerate(tasks):
@@ -223,7 +223,7 @@ def _add_range(
     positions: range,
     after: tuple[Dependency, ...],
 ) -> list[Task]:
-    """Create the tasks at these positions of a new array. There must be at least one."""
+    """Create the tasks for a non-empty range of positions in a new array."""
     task_id = job.first_task_id + positions.start
     index, *others = map(array.index_at, positions)
     first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
@@ -239,20 +239,20 @@ def _add_range(
 
 
 def materialize_next(ctx: ApplyContext, job: Job) -> Job:
-    """Create the next tasks of a large array, as many as have ended since the last time. Return the job."""
+    """Top up a large array's records to replace the tasks that have finished. Return the updated job."""
     state = ctx.state
-    job = state.jobs[job.id]  # it may have been stopped since the caller has read it
+    job = state.jobs[job.id]  # the job may have been stopped since the caller read it
     count = min(job.uncreated, state.settings.max_array - job.unfinished_count)
     if job.stopping or count <= 0:
         return job
     large = state.arrays[job.id]
-    # A dependency without a record has ended well: otherwise, the first tasks would have been cancelled, and the job
-    # would be stopping. But if they still wait for it, its tasks are being retried, and they will be cancelled.
+    # An evicted dependency must have been satisfied, or the earlier tasks would have been cancelled and the job would
+    # be stopping. The exception is one they still wait for: it is being retried, and they will be cancelled.
     existing = [dep for dep in large.after if dep.target in (state.jobs if dep.job else state.tasks)]
     if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*large.after} - {*existing}):
         return job
     resolution = resolve_dependencies(state, existing)
-    assert not isinstance(resolution, Rejection)  # it refuses only dependencies without a record
+    assert not isinstance(resolution, Rejection)  # only evicted dependencies would be rejected
     if resolution.cancel_reason:
         stop_job(ctx, job, resolution.cancel_reason)
         return state.jobs[job.id]

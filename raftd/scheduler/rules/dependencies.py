@@ -1,15 +1,15 @@
-"""Tasks that depend on other tasks or jobs: what a submission may depend on, and what happens when a dependency ends.
+"""Task dependencies: validation at submission, and propagation when a task or job finishes.
 
-The record of a pending task lists only dependencies that have not ended. The command that ends a task or job also
-removes it from the records of its dependents. The record of the ended task is deleted later.
+A pending task lists only its unfinished dependencies. The entry that finishes a task or job also removes it from its
+dependents' records, before its own record can be evicted.
 
-For its dependents, a job consists of its tasks and those that it reuses, with retries in place of those that have not
-succeeded. So they can wait for a job that has ended itself. Only then can the record of a dependency be deleted before
-its dependents start.
+To its dependents, a job consists of its own and its reused tasks, with retries standing in for the unsuccessful ones.
+Dependents can therefore wait on a job whose own tasks have all finished. This is the only case in which a dependency
+can be evicted while they still wait for it.
 
-A task cannot wait for itself: a submission can only depend on tasks that exist already, and a graph with a cycle is
-refused. There is one exception. If an array has a ``max_running``, the tasks over this limit depend on their own job,
-which keeps them out of the queue. ``release_throttled`` removes this dependency when another task of the array has ended.
+Dependencies are acyclic: a submission can depend only on existing tasks, and cyclic graphs are rejected. The one
+exception is throttling. Array tasks beyond ``max_running`` depend on their own job, which keeps them out of the queue
+until another task finishes and ``release_throttled`` removes that edge.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import JobChange, Rejection, TaskChange
 
 MAX_EDGES = 100_000
-"""The maximum number of dependencies of one submission: the sum over all of its tasks."""
+"""Maximum number of dependencies per submission, summed over its tasks."""
 
 _UNMET_PER_TASK = 8
-"""The maximum number of unmet dependencies of all pending tasks is ``Settings.max_queue`` multiplied by this."""
+"""Pending tasks may have this many times ``Settings.max_queue`` unmet dependencies in total."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """The dependencies of a new task, compared with the current state.
+    """A new task's dependencies, resolved against the current state.
 
     Attributes:
-        unmet: dependencies that have not ended or can never be met, and those in ``finished``.
-        cancel_reason: why the task can never run, because a dependency has ended in the wrong way; or empty.
-        ended: tasks and jobs that have succeeded, and whose files the task still has to get. After the new task was
-            created, add them to ``ApplyContext.finished``, as if they had just ended.
+        unmet: dependencies that are unfinished or unsatisfiable, plus those in ``finished``.
+        cancel_reason: if not empty, why a dependency is unsatisfiable.
+        finished: successful tasks and jobs whose files the task has yet to receive. After creating the task, append
+            them to ``ApplyContext.finished`` as if they had just finished.
     """
 
     unmet: tuple[Dependency, ...] = ()
@@ -54,7 +54,7 @@ _NO_DEPENDENCIES = Resolution()
 
 
 def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
-    """Merge dependencies on the same task or job. If one of them requires a certain end, the merged one does, too."""
+    """Merge dependencies on the same task or job. A specific condition overrides ``Condition.ANY``."""
     merged: dict[tuple[bool, int], Dependency] = {}
     for dep in after:
         previous = merged.get((dep.job, dep.target))
@@ -64,7 +64,7 @@ def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
 
 
 def validate_conditions(after: Sequence[Dependency]) -> Rejection | None:
-    """Return why one task cannot have dependencies with these conditions, or None."""
+    """Reject contradictory conditions, and ``Condition.EACH`` anywhere but between two arrays."""
     if any(dep.condition is Condition.EACH for dep in after):
         return Rejection(
             "invalid_request",
@@ -82,7 +82,7 @@ def validate_conditions(after: Sequence[Dependency]) -> Rejection | None:
 
 
 def validate_edges(state: State, count: int) -> Rejection | None:
-    """Return why a submission with this many dependencies in total is refused, or None."""
+    """Check a submission's total dependency count against the per-submission and cluster-wide limits."""
     if count > MAX_EDGES:
         return Rejection(
             "invalid_request",
@@ -106,12 +106,10 @@ def validate_edges(state: State, count: int) -> Rejection | None:
 def resolve_dependencies(
     state: State, after: Sequence[Dependency], inputs: Sequence[str] = ()
 ) -> Resolution | Rejection:
-    """Compare the dependencies of a new task with the state.
-
-    Refuse dependencies on tasks and jobs that do not exist (any more).
+    """Resolve a new task's dependencies against the state, rejecting unknown or evicted targets.
 
     Args:
-        inputs: see ``TaskSpec``. The task also depends on the tasks and jobs that return these files.
+        inputs: ``TaskSpec.inputs``. Their producers are implicit dependencies.
     """
     unmet: list[Dependency] = []
     finished: list[Task | Job] = []
@@ -164,12 +162,11 @@ def resolve_task(
     values: Sequence[Value] = (),
     file_cache: dict[tuple[bool, int], UpstreamFiles] | None = None,
 ) -> Resolution | Rejection:
-    """Return the dependencies of new tasks, or why they or the files that they get now are refused.
+    """Resolve the dependencies of new tasks, and check that their inputs from finished sources are available.
 
     Args:
-        spec, index, values: those of the first of these tasks.
-        returned: the files of earlier tasks and jobs that were already read for other tasks of the same request. This
-            function adds those that it reads.
+        spec, index, values: those of the first task.
+        file_cache: upstream files already listed for the same request. Updated in place.
     """
     if not after and not spec.inputs:
         return _NO_DEPENDENCIES
@@ -187,10 +184,10 @@ def resolve_task(
 
 
 def update_dependents(ctx: ApplyContext) -> None:
-    """Update all tasks that depend on tasks and jobs that have just ended.
+    """Propagate newly finished tasks and jobs to their dependents.
 
-    This can end further tasks, which are appended to ``ctx.finished`` while the loop runs. Recursion would be too deep,
-    because a chain of dependencies can be as long as the queue.
+    ``ctx.finished`` serves as a worklist: dependents that finish as a result are appended during the loop. Recursion
+    would overflow the stack, because a dependency chain can be as long as the queue.
     """
     _count_retries(ctx)
     for upstream in ctx.finished:
@@ -200,7 +197,7 @@ def update_dependents(ctx: ApplyContext) -> None:
 
 
 def _count_retries(ctx: ApplyContext) -> None:
-    """Update the jobs for which retries and reused tasks count (``Task.counts_in``), after these have ended."""
+    """Account for finished retries and reused tasks in the jobs they count in (``Task.counts_in``)."""
     state, retries, ctx.finished_retries = ctx.state, ctx.finished_retries, []
     for task in retries:
         for job in filter(None, map(state.jobs.get, task.counts_in)):
@@ -243,8 +240,7 @@ def _propagate(ctx: ApplyContext, upstream: Task | Job) -> None:
     for task_id in state.indexes.find_dependents(upstream.id, job):
         task = state.tasks[task_id]
         if task.after is not before:
-            # The tasks of an array share one tuple of dependencies. Compute the new tuple once, so that they still
-            # share it.
+            # Array tasks share one dependency tuple. Compute its replacement once to preserve the sharing.
             before = task.after
             condition = next(dep.condition for dep in before if dep.target == upstream.id and dep.job == job)
             remaining = tuple([dep for dep in before if dep.target != upstream.id or dep.job != job])
@@ -261,14 +257,14 @@ def _propagate(ctx: ApplyContext, upstream: Task | Job) -> None:
 
 
 def job_throttle(job_id: int) -> Dependency:
-    """Return the dependency that keeps a task out of the queue while its job runs ``max_running`` other tasks."""
+    """Return the pseudo-dependency that keeps a task out of the queue while its job is at ``max_running``."""
     return Dependency(job_id, True, Condition.ANY)
 
 
 def release_throttled(ctx: ApplyContext, job: Job) -> None:
-    """Let as many tasks of a job start as its ``max_running`` allows, in the order of their ids.
+    """Release as many throttled tasks as the job's ``max_running`` allows, in id order.
 
-    Tasks that this function has released earlier count as running, even if they still wait for a slot or a retry.
+    Previously released tasks count as running, even while they wait for a slot or another attempt.
     """
     dependents = ctx.state.indexes.dependents
     first, last = (dependency_key(job.id, True, task_id) for task_id in (job.task_ids[0], job.task_ids[-1]))
@@ -288,12 +284,12 @@ def _drop_dependency(
     job: bool,
     spec: TaskSpec | None = None,
 ) -> None:
-    """Remove the dependency on a task or job that has ended, so that ``remaining`` remains.
+    """Remove a task's satisfied dependency on ``target``, leaving ``remaining``.
 
     Args:
-        spec: the spec of the task with the files that it gets from the target; None if it has not changed.
+        spec: the task's spec including the files received from the target; None if unchanged.
     """
-    # The queue timeout begins when the task may start, which is now if this was its last dependency.
+    # The queue timeout starts when the last dependency is satisfied.
     not_before_ms = task.not_before_ms if remaining else max(task.not_before_ms, ctx.now_ms)
     updated = replace(task, not_before_ms=not_before_ms, changed_index=ctx.index, after=remaining)
     if spec is None or spec is task.spec:
@@ -304,7 +300,7 @@ def _drop_dependency(
         ctx.task_changed(TaskChange.RELEASED, updated)
         large = ctx.state.arrays.get(task.job_id or 0)
         if large is not None and large.after and not large.released_at_ms:
-            # The tasks that get their records later could start from now on, too.
+            # Tasks materialized later must use the same release time.
             ctx.state.arrays[large.job_id] = replace(large, released_at_ms=ctx.now_ms)
 
 

@@ -1,4 +1,4 @@
-"""Invitations: the tokens of persons and of workers, which can end and can be withdrawn."""
+"""Invitations: expiring, revocable credentials for users and workers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ MAX_NAME_CHARS = 64
 
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
-    """Return the invitations that are valid or still have workers, in the order in which they were made."""
+    """Return the invitations that are valid or still in use by a worker, oldest first."""
     used = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
     return tuple(inv for inv in state.invitations if inv.is_valid(now_ms) or inv.id in used)
 
 
 def invite(ctx: ApplyContext, command: Invite) -> Reply:
-    """Add an invitation, and delete those that are not current."""
+    """Add an invitation, and prune those that are neither valid nor in use."""
     current = current_invitations(ctx.state, ctx.now_ms)
     if not 0 < len(command.name) <= MAX_NAME_CHARS or command.duration_ms > MAX_DURATION_MS:
         return Rejection("invalid_request", "the name or the duration of the invitation is too long")
@@ -51,7 +51,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
 
 
 def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
-    """Withdraw all invitations with a name, of which at most one is valid. Their workers and schedules end."""
+    """Revoke all invitations with a name (at most one is valid), dismiss their workers and cancel their schedules."""
     state = ctx.state
     ids = {inv.id for inv in current_invitations(state, ctx.now_ms) if inv.name == command.name}
     if not ids:

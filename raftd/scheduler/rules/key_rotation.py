@@ -1,12 +1,12 @@
-"""The steps in which a new key replaces the key that signs certificates. The log contains only fingerprints.
+"""The phases of rotating the certificate signing key. Only key fingerprints enter the log.
 
-| ``Keys.trusted`` | The next step waits until all members and all connected workers |
+| ``Keys.trusted`` | The rotation advances once all members and connected workers |
 |---|---|
-| old, new | accept certificates of the new key; members also have the key itself |
-| new, old | have a certificate of the new key |
-| new | refuse the old key; then ``Keys.new`` is cleared, and the renewal has ended |
+| old, new | trust the new key; members also hold the key itself |
+| new, old | have a certificate signed by the new key |
+| new | reject the old key; clearing ``Keys.new`` then completes the rotation |
 
-So two nodes are at most one step apart, and always accept each other. A renewal can stop after any step, for any time.
+Any two nodes are thus at most one phase apart and always trust each other. A rotation can safely stall in any phase.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from raftd.scheduler.state.replies import Affected, ClusterChange, Rejection, Re
 
 
 def next_step(keys: Keys, removed_count: int) -> Keys | None:
-    """Return the keys after the next step of a renewal, or None if it must begin again with another key.
+    """Return the keys for the next rotation phase, or None if the rotation must restart with a fresh key.
 
     Args:
-        removed_count: how many stores are removed now. A member that was removed meanwhile may have the new key.
+        removed_count: the current number of removed stores. A member removed mid-rotation may hold the new key.
     """
     if keys.trusted[0] != keys.new:
         return replace(keys, trusted=keys.trusted[::-1])
@@ -33,7 +33,7 @@ def next_step(keys: Keys, removed_count: int) -> Keys | None:
 
 
 def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
-    """Take one step. If two commands run at the same time, only one of them takes it."""
+    """Advance the rotation by compare-and-swap, so that only one of two concurrent commands succeeds."""
     if ctx.state.keys != command.before:
         return Rejection(
             "change_pending", "another command is replacing the key", "raftctl cluster renew-key"

@@ -1,4 +1,4 @@
-"""The limits for new tasks. Each function returns why something exceeds a limit, or None."""
+"""Admission control for new tasks. Each ``validate_`` function returns a rejection, or None if the check passes."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ MAX_RETRIES = 1_000_000
 MAX_ARRAY_INDEX = 1 << 53
 MAX_PARAMETERS = 32
 MAX_ITEMS = 10_000_000
-"""The maximum number of arguments, variables and outputs in all tasks of an array that have records at one time. A file
-or an input counts as ten. One entry can read the spec once for each task, for example to cancel or retry the array."""
+"""Maximum number of arguments, variables and outputs across an array's materialized tasks; a file or input counts as
+ten. This bounds entries that read the spec once per task, such as those that cancel or retry the array."""
 MAX_LISTED_BYTES = 1_024
-"""The maximum size of the name, the owner and the required labels of a task together. One answer lists these for
-thousands of tasks or jobs of all owners, and must fit into a message."""
+"""Maximum combined size of a task's name, owner and required labels. A list response carries these for thousands of
+tasks or jobs across all owners, and must fit in one message."""
 MAX_LIMIT_NAMES = 1_000
-"""How many different named limits the unfinished tasks may have. Each plan visits all of them."""
+"""Maximum number of distinct named limits among unfinished tasks. Every plan visits all of them."""
 
 QUOTA_DIVISOR = 4
-"""One owner may have a quarter of ``MAX_LIMIT_NAMES`` and of ``MAX_SCHEDULES``, so that some are left for others."""
+"""Each owner's quota is a quarter of ``MAX_LIMIT_NAMES`` and ``MAX_SCHEDULES``, so that nobody can exhaust them."""
 
 
 def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
-    """Check a spec against the limits, not against the state. Return why it is refused, or None."""
+    """Check a spec against the static limits and the settings, without consulting the rest of the state."""
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Rejection("invalid_request", f"the name of a task kind has 1 to {MAX_KIND_CHARS} characters")
     rejection = validate_sizes((spec,), settings) or validate_priority(spec.priority)
@@ -97,7 +97,7 @@ def validate_spec(spec: TaskSpec, settings: Settings) -> Rejection | None:
 
 
 def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection | None:
-    """Return why the payload of one of these specs is invalid, or why the spec is too large, or None."""
+    """Check each spec's payload reference, payload size and encoded size."""
     for spec in specs:
         if spec.payload_ref is not None and not is_valid_ref(spec.payload_ref):
             return Rejection("invalid_request", "the payload is not a valid reference to a blob")
@@ -118,7 +118,7 @@ def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection |
 
 
 def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
-    """Return the error of a check that clients also use as a refusal; None if the value is valid."""
+    """Run a validator shared with clients, converting ``InvalidRequest`` to a rejection."""
     try:
         check(value)
     except InvalidRequest as error:
@@ -127,7 +127,7 @@ def validate_with(check: Callable[[T], None], value: T) -> Rejection | None:
 
 
 def validate_priority(priority: int) -> Rejection | None:
-    """Return why this priority is invalid, or None."""
+    """Check that a priority is in range."""
     if -MAX_PRIORITY <= priority <= MAX_PRIORITY:
         return None
     return Rejection(
@@ -136,7 +136,7 @@ def validate_priority(priority: int) -> Rejection | None:
 
 
 def validate_kind(state: State, kind: str) -> Rejection | None:
-    """Refuse a kind of task that no node has ever offered; return None if the kind is known."""
+    """Reject a task kind that no node has ever offered."""
     if kind in state.kinds:
         return None
     offered = ", ".join(sorted(state.kinds)) or "none yet"
@@ -146,9 +146,9 @@ def validate_kind(state: State, kind: str) -> Rejection | None:
 
 
 def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: int = 0) -> Rejection | None:
-    """Return why the named limits of new tasks are too many, or do not agree with those of other tasks; or None.
+    """Reject named limits that exceed a quota or conflict with another task's value for the same name.
 
-    They need not agree with those of the schedule ``replaced_id``, which ends in the same step.
+    Conflicts with the schedule ``replaced_id`` are ignored, because the same command cancels it.
     """
     known, limits_by_owner = state.indexes.limits, state.indexes.limits_by_owner
     new: dict[str, int] = {}
@@ -190,23 +190,23 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
 
 
 def _first_user(state: State, name: str, except_id: int = 0) -> str:
-    """Return the oldest unfinished task with this limit, and its owner; empty if there is only ``except_id``."""
+    """Describe the oldest unfinished task that uses a limit, ignoring ``except_id``. Return "" if there is none."""
     task_ids = state.indexes.limits[name].task_ids
     return next((task_label(state, task_id) for task_id in task_ids if task_id != except_id), "")
 
 
 def task_label(state: State, task_id: int) -> str:
-    """Return how a refusal names a task that may belong to somebody else: ``t17 of anna``."""
+    """Format a task id with its owner for error messages: ``t17 of anna``."""
     return f"t{task_id} of {state.tasks[task_id].spec.owner}".removesuffix(" of ")
 
 
 def largest_share(by_owner: Mapping[str, Collection[T]]) -> Collection[T]:
-    """Return the items of the owner who has the most. A tie goes by name."""
+    """Return the items of the owner with the most, breaking ties by name."""
     return by_owner[min(by_owner, key=lambda owner: (-len(by_owner[owner]), owner))]
 
 
 def validate_fan_in(count: int, settings: Settings) -> Rejection | None:
-    """Return why a task with this many dependencies is refused, or None."""
+    """Check a task's dependency count against ``Settings.max_dependencies``."""
     if count <= settings.max_dependencies:
         return None
     return Rejection(
@@ -217,7 +217,7 @@ def validate_fan_in(count: int, settings: Settings) -> Rejection | None:
 
 
 def validate_queue(state: State, count: int) -> Rejection | None:
-    """Return why the queue has no room for this many new tasks, or None. Tasks with unmet dependencies count too."""
+    """Check that the queue has capacity for ``count`` more tasks. Tasks blocked on dependencies count as queued."""
     pending, limit = state.pending_count, state.settings.max_queue
     if pending + count <= limit:
         return None
@@ -230,22 +230,21 @@ def validate_queue(state: State, count: int) -> Rejection | None:
 
 
 def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
-    """Return how many bytes a valid array can need at one time, besides its one spec."""
+    """Return a valid array's peak size in the state, excluding its shared spec."""
     count = min(array.size, settings.max_array)
     size_bytes = values_bytes(array, count) + encoded_bytes(array if count < array.size else array.reused)
     if any(has_placeholder(text, array) for text in spec.inputs):
-        size_bytes += count * input_sizes((spec,))[0]  # each task gets other files, and so a spec of its own
+        size_bytes += count * input_sizes((spec,))[0]  # per-task inputs require per-task specs
     return size_bytes
 
 
 def validate_queue_bytes(state: State, specs: Sequence[TaskSpec], extra_bytes: int = 0) -> Rejection | None:
-    """Return why there is no room for the inputs of new tasks, or None.
+    """Check new tasks against the queue's memory and total size limits.
 
-    Accept a single spec if no other task is waiting or running. Otherwise, a low limit could refuse all tasks.
+    A single spec is admitted if no other task is queued or running, so that a low limit cannot block all work.
 
     Args:
-        specs: the specs of the new tasks.
-        extra_bytes: what the tasks need in memory besides their specs, such as their values.
+        extra_bytes: memory required beyond the specs, such as for parameter values.
     """
     inputs, settings = state.indexes.inputs, state.settings
     if len(specs) == 1 and extra_bytes <= settings.max_args_bytes and not inputs.memory_bytes:
@@ -282,14 +281,14 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
 
 
 def validate_max_failures(max_failures: int) -> Rejection | None:
-    """Return why this value of ``max_failures`` is invalid, or None."""
+    """Check that ``max_failures`` is in range."""
     if 0 <= max_failures <= MAX_ARRAY_INDEX:
         return None
     return Rejection("invalid_request", f"max_failures must be 0 to {MAX_ARRAY_INDEX}, not {max_failures}")
 
 
 def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
-    """Return why these array indexes, values or limits are invalid, or None."""
+    """Check an array's size, indexes, parameters and limits."""
     if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
             "invalid_request",
@@ -353,11 +352,11 @@ def _validate_parameters(array: ArraySpec) -> Rejection | None:
 
 
 def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
-    """Return why the indexes or values of an array would make its tasks too large, or None."""
+    """Check that an array's tasks stay within the size limit after placeholder expansion."""
     for texts in (
         (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
         (spec.name, *spec.inputs),
-        [f"{{{name}}}" for name in array.names],  # each task also keeps its values
+        [f"{{{name}}}" for name in array.names],  # each task also stores its values
     ):
         if (size_bytes := expanded_bytes(texts, array, spec)) > settings.max_args_bytes:
             return Rejection(
@@ -370,7 +369,7 @@ def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) ->
 
 
 def expanded_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
-    """Return the size of texts with the longest values of an array. A short text can contain a value many times."""
+    """Return the worst-case size of ``texts`` after expansion. A short template can repeat a long value many times."""
     longest = {"": len(str(array.index_at(array.size - 1)))}
     longest |= {param.name: max(map(len, map(str.encode, param.values))) for param in array.parameters}
     joined = "".join(texts)

@@ -1,6 +1,6 @@
-"""Changes of the cluster's membership: the checks before a leader proposes them, and their effect on the state.
+"""Membership changes: validation before the leader proposes them, and their effect on the state.
 
-The checks here concern names, stores and addresses. The consensus core decides which stores vote.
+Only names, store ids and addresses are validated here. The Raft core decides which stores vote.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, 
 
 
 def add_initial_members(ctx: ApplyContext, genesis: Genesis) -> None:
-    """Set the members from the genesis entry."""
+    """Initialize the member list from the genesis entry."""
     ctx.state.members = tuple(
         MemberRecord(
             member.name,
@@ -44,7 +44,7 @@ def change_members(
     learners: frozenset[int],
     outgoing: frozenset[int],
 ) -> None:
-    """Update the records of members and nodes after the configuration of the Raft group has changed."""
+    """Reconcile member and node records with a new Raft configuration."""
     state, by = ctx.state, changes[0].by if changes else ""
     members: list[MemberRecord] = []
     removed: list[MemberRecord] = []
@@ -58,7 +58,7 @@ def change_members(
         else:
             removed.append(member)
     remaining = {member.store_id for member in members}
-    # If a learner was going to replace a store that is removed now, it has nothing to replace any more.
+    # Clear ``replaces`` on learners whose target has just been removed.
     state.members = tuple(
         member if not member.replaces or member.replaces in remaining else replace(member, replaces=0)
         for member in members
@@ -66,7 +66,7 @@ def change_members(
     _clear_handoffs(state)
     state.removed_stores |= {member.store_id for member in removed}
     for member in removed:
-        # A member that was leaving is removed by a later entry, which does not contain the name.
+        # A leaving member is removed by a later entry, which does not record who requested the change.
         ctx.by = member.by if member.standing is Standing.LEAVING else by
         _retire(ctx, member)
     ctx.by = by
@@ -78,7 +78,7 @@ def change_members(
 def _apply_changes(
     members: Sequence[MemberRecord], changes: Sequence[MembershipChange]
 ) -> list[MemberRecord]:
-    """Return the member records after the changes. Existing members keep their names and addresses."""
+    """Return the member records with the changes applied. Existing members keep their names and addresses."""
     records = {member.store_id: member for member in members}
     for change in changes:
         if change.kind is MembershipChangeKind.REMOVE:
@@ -97,7 +97,7 @@ def _apply_changes(
 
 
 def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
-    """Stop placing tasks on the node of a removed member. Its attempts may continue until its lease ends."""
+    """Stop placing tasks on a removed member. Its attempts may continue until its lease expires."""
     remove_holder(ctx.state, member.name)
     node = ctx.state.node_by_store(member.store_id)
     if node is None:
@@ -118,7 +118,7 @@ def _update_role(ctx: ApplyContext, member: MemberRecord) -> None:
 
 
 def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
-    """Mark a member whose removal the leader prepares, or remove the mark. Reply whether there is such a member."""
+    """Set or clear a member's decommissioning flag. Reply with 1 if the member exists, else 0."""
     state = ctx.state
     state.members = tuple(
         replace(member, departing=command.departing) if member.name == command.name else member
@@ -129,27 +129,26 @@ def set_departing(ctx: ApplyContext, command: SetDeparting) -> Reply:
 
 
 def count_lacking_output(ctx: ApplyContext, command: CountLackingOutput) -> Reply:
-    """Record the result of a hand-over of output. Reply whether there is such a departing member."""
+    """Record how many task outputs a member failed to hand off. Reply with 0 unless it is being decommissioned."""
     state, name = ctx.state, command.name
     if not any(member.name == name and member.departing for member in state.members):
         return Affected(0, None)
     count = command.count + max(state.lacking_output.get(name, 0) - command.count_before, 0)
-    state.lacking_output[name] = min(max(count, 0), MAX_U64 // 2)  # later attempts add to it
+    state.lacking_output[name] = min(max(count, 0), MAX_U64 // 2)  # headroom for later increments
     return Affected(1, None)
 
 
 def _clear_handoffs(state: State) -> None:
-    """Forget the hand-over of a member that stays after all, or whose name a new member has taken."""
+    """Discard handoff results for members whose decommissioning was aborted or whose name has been reused."""
     for member in state.members:
         if not member.departing and member.standing is not Standing.LEAVING:
             state.lacking_output.pop(member.name, None)
 
 
 def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
-    """Return why a leader must not propose these changes, or None if it may.
+    """Validate the names, store ids and addresses in a membership change before it is proposed.
 
-    This checks names, stores and addresses. All earlier changes must have been applied; the consensus core does not
-    accept a new change before that.
+    Assumes that all earlier changes have been applied; the Raft core accepts no new one until then.
     """
     stores = {change.store_id for change in changes}
     if not changes or len(stores) < len(changes):
@@ -171,7 +170,7 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
 
 
 def _validate_unique(state: State, changes: Sequence[MembershipChange]) -> Rejection | None:
-    """Return why these changes, which are valid one by one, cannot be made together; None if they can."""
+    """Reject individually valid changes that share a name, an address or a replacement target."""
     added = [change for change in changes if state.member(change.store_id) is None]
     for field, values in (
         ("name", [change.name for change in added]),
@@ -204,10 +203,7 @@ def _validate_change(state: State, change: MembershipChange) -> Rejection | None
 
 
 def _validate_existing(state: State, change: MembershipChange, member: MemberRecord) -> Rejection | None:
-    """Return why an existing member cannot be added again, or None.
-
-    It can be added again to promote or demote it, but only with the same name and address.
-    """
+    """Allow re-adding a member, to promote or demote it, only under the same name and address."""
     if change.name in ("", member.name) and change.address in ("", *_addresses(state, member)):
         return None
     return Rejection(
@@ -270,6 +266,6 @@ def _validate_replacement(state: State, change: MembershipChange) -> Rejection |
 
 
 def _addresses(state: State, member: MemberRecord) -> tuple[str, ...]:
-    """Return the address with which the member was added and the one with which its node has registered."""
+    """Return the address the member was added with, and the one its node registered with, if any."""
     node = state.node_by_store(member.store_id)
     return (member.address,) if node is None or not node.address else (member.address, node.address)

@@ -1,8 +1,8 @@
-"""The commands for nodes: registration, loss, and what an operator sets.
+"""Node lifecycle: registration, loss, removal, eligibility and labels.
 
-A node that restarts registers with a higher incarnation (start number). This ends the attempts that it ran before the
-restart. Eligibility and labels that an operator sets survive restarts. Setting them ends no attempt: if a node is
-drained, the planner later stops the attempts that still run there.
+A restarted node registers with a higher incarnation, which ends all attempts of the previous one. Operator-set
+eligibility and labels survive restarts. Changing them never ends an attempt by itself; the planner stops the attempts
+on a draining node later.
 """
 
 from __future__ import annotations
@@ -52,22 +52,22 @@ from raftd.scheduler.state.replies import (
 from raftd.scheduler.state.resources import check_labels
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
-"""If a node is lost within this time after its machine ran out of memory, this is assumed to be the cause. The time
-covers the lease, and the period in which such a machine is busy reading its programs from disk again."""
+"""A node loss within this window after an out-of-memory report from its host is attributed to that event. The window
+covers the lease plus the time the host spends thrashing."""
 
 LOST_WORKER_TTL_MS = 3_600_000
-"""How long a temporary worker stays in the list after it was lost. It may only be cut off, and come back."""
+"""How long a lost temporary worker stays listed. It may only be partitioned, and reconnect."""
 
 MAX_NAME_CHARS = 64
 MAX_KINDS = 256
 MAX_KNOWN_KINDS = 1_024
-"""With more kinds, the state forgets those that no node offers. A worker could offer new ones at each start."""
+"""Beyond this, kinds that no node offers are pruned. A worker could otherwise add new ones on every start."""
 MAX_TEXT_CHARS = 256
 MAX_U64 = (1 << 64) - 1
 
 
 def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
-    """Register an executor. If the node has an earlier incarnation, that one ends with all of its attempts."""
+    """Register an executor, superseding any earlier incarnation and ending its attempts."""
     state = ctx.state
     rejection = (
         validate_registration(command) or _validate_identity(state, command) or _validate_worker(ctx, command)
@@ -100,7 +100,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         kinds=kinds,
         address=command.address,
         health=Health.UP,
-        # Only an operator changes the eligibility, so it survives a restart of the node.
+        # Eligibility is set by operators and survives restarts.
         eligibility=_initial_eligibility(state) if old is None else old.eligibility,
         executing=(None,) * command.slots,
         changed_index=ctx.index,
@@ -122,7 +122,7 @@ def _initial_eligibility(state: State) -> Eligibility:
 
 
 def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
-    """End attempts of a node, so that their tasks return to the queue. If none is left, the incarnation is lost."""
+    """Requeue a node's attempts except ``command.kept``. The node is unreachable if any remain, and lost otherwise."""
     state = ctx.state
     node = _find_incarnation(state, command)
     if isinstance(node, Rejection):
@@ -149,7 +149,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
 
 
 def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
-    """End the incarnation of a worker that has ended in good order. Keep its record only if it can come back."""
+    """Handle a worker's graceful shutdown. Keep its record only if it may rejoin."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.retain_only(set(), ctx.now_ms)
     updated = slots.to_record(ctx.index)
@@ -163,7 +163,7 @@ def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
 
 
 def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
-    """End all attempts of an unreachable node. Idempotent."""
+    """Mark an unreachable node as lost, ending all its attempts. Idempotent."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _not_found(ctx.state, command.name)
@@ -180,13 +180,13 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
 
 
 def drop_node(ctx: ApplyContext, node: Node) -> None:
-    """Delete the record of a lost node, so that its name can be used again."""
+    """Delete a lost node's record, freeing its name for reuse."""
     ctx.state.delete_node(node)
     remove_holder(ctx.state, node.name)
 
 
 def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
-    """Give a worker no more tasks, and let it leave. End none of its attempts: it may still run them."""
+    """Drain a worker and tell it to leave. Its attempts stay current, because they may still be running."""
     if node.health is Health.LOST:
         drop_node(ctx, node)
         ctx.node_changed(NodeChange.REMOVED, node)
@@ -196,7 +196,7 @@ def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
 
 
 def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
-    """Set whether a node accepts new attempts. Idempotent."""
+    """Cordon, drain or uncordon a node. Idempotent."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _not_found(ctx.state, command.name)
@@ -214,7 +214,7 @@ def set_eligibility(ctx: ApplyContext, command: SetEligibility) -> Reply:
 
 
 def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
-    """Set and remove operator labels of a node. Tasks that are running there continue."""
+    """Set and remove a node's operator labels. Running tasks are unaffected."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _not_found(ctx.state, command.name)
@@ -240,7 +240,7 @@ def set_labels(ctx: ApplyContext, command: SetLabels) -> Reply:
 
 
 def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
-    """Set which attempts of a node wait for other tasks. Attempts that are not on the node any more are ignored."""
+    """Record which of a node's attempts are blocked waiting for other tasks. Stale tokens are ignored."""
     state = ctx.state
     node = _find_incarnation(state, command)
     if isinstance(node, Rejection):
@@ -254,7 +254,7 @@ def set_waiting(ctx: ApplyContext, command: SetWaiting) -> Reply:
 
 
 def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
-    """Delete the record of a lost worker. If it comes back, it registers as a new node, unless ``force`` is set."""
+    """Delete a lost worker's record. It may register again as a new node, unless ``force`` bans its store."""
     node = ctx.state.nodes.get(command.name)
     if node is None:
         return _not_found(ctx.state, command.name)
@@ -280,7 +280,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
 
 
 def _find_incarnation(state: State, command: NodeLost | SetWaiting) -> Node | Rejection:
-    """Return the node with the incarnation that a command names, or a refusal if this incarnation has ended."""
+    """Look up the command's node, rejecting a stale or lost incarnation."""
     node = state.nodes.get(command.name)
     if node is None:
         return _not_found(state, command.name)
@@ -307,9 +307,9 @@ def _not_found(state: State, name: str) -> Rejection:
 
 
 def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:
-    """Record that the machine with this address has run out of memory, for each node on it.
+    """Record an out-of-memory event for every node on the same host as ``address``.
 
-    If the kernel has killed one of these nodes, that node cannot report it.
+    A node that the OOM killer has terminated cannot report the event itself.
     """
     host = _host(address)
     for node in list(ctx.state.nodes.values()):
@@ -324,24 +324,24 @@ def _host(address: str) -> str:
 def _end_attempts(
     ctx: ApplyContext, node: Node, reason: str, heard_ms: int, kept: Collection[int] = ()
 ) -> int:
-    """End the attempts that were running or reserved on a node. Their slots must be free already.
+    """End a node's running and prefetched attempts. Their slots must already have been freed.
 
-    If the machine ran out of memory shortly before, a running task may be the cause (see ``attempts.settle``).
+    If the host recently ran out of memory, the running tasks are suspects (see ``occupy_vacate.settle``).
 
     Args:
-        heard_ms: when the node was last heard; 0 if that is not known. The attempts end at that time.
-        kept: tasks whose attempts go on.
+        heard_ms: the last contact with the node, used as the attempts' end time; 0 if unknown.
+        kept: ids of tasks whose attempts continue.
 
     Returns:
-        The number of attempts that have ended.
+        The number of attempts ended.
     """
     task_ids = [task_id for task_id in node.task_ids if task_id not in kept]
     oom_at_ms = node.out_of_memory_at_ms
     suspect = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < OUT_OF_MEMORY_WINDOW_MS
     for task_id in task_ids:
-        # Do not read all tasks before the loop: the end of one task can change other tasks of the same job.
+        # Read each task inside the loop: ending one attempt can modify other tasks in its job.
         task = ctx.state.tasks[task_id]
-        # The leader may have started the attempt after it had last heard the node.
+        # The attempt may have been placed after the last contact.
         ended_ms = (
             min(max(heard_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if heard_ms else ctx.now_ms
         )
@@ -354,7 +354,7 @@ def _end_attempts(
 
 
 def validate_registration(command: RegisterNode) -> Rejection | None:
-    """Return why the values of a registration are refused, or None."""
+    """Check that a registration's fields are well-formed and within their limits."""
     texts = (command.address, *(text for label in command.labels for text in label))
     well_formed = (
         0 < len(command.name) <= MAX_NAME_CHARS
@@ -408,18 +408,18 @@ def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:
 
 
 def _validate_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
-    """Return why a worker cannot register with its invitation, or None if it can."""
+    """Reject a worker whose invitation does not admit it, or whose dismissal is still in progress."""
     old = ctx.state.node_by_store(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
         return invitation_error(command.name)
-    # A new incarnation would end the attempts of the old one before their leases have ended.
+    # A new incarnation would end the old one's attempts before their leases expire.
     if old is not None and old.dismissal and (old.is_locked_out or old.incarnation != command.incarnation):
         return still_leaving_error(old)
     return None
 
 
 def invitation_error(name: str) -> Rejection:
-    """Return the refusal for a worker that its invitation does not admit."""
+    """Return the rejection for a worker whose invitation has expired or was revoked."""
     return Rejection(
         "store_removed",
         f"the worker {name} must leave the cluster: its invitation has ended or was withdrawn",
@@ -428,12 +428,12 @@ def invitation_error(name: str) -> Rejection:
 
 
 def still_leaving_error(node: Node) -> Rejection:
-    """Return the refusal for a dismissed worker that has started again. It may have a new invitation."""
+    """Return the rejection for a dismissed worker that restarted. It is retryable: the invitation may be new."""
     return Rejection("unavailable", f"{node.name} must wait until its old leases have ended", retryable=True)
 
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
-    """Return the nodes that have either the same name or the same store, but not both."""
+    """Return the nodes that match the registration's name or store id, but not both."""
     return tuple(
         node
         for node in state.nodes.values()
@@ -442,10 +442,7 @@ def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
 
 
 def _validate_takeover(state: State, command: RegisterNode, other: Node) -> Rejection | None:
-    """Return why a node cannot take over the name or store of another node, or None if it can.
-
-    Only a member of the cluster can take them over, and only when the other node is lost.
-    """
+    """Allow taking over another node's name or store id only if the claimant is a member and that node is lost."""
     is_member = state.member(command.store_id) is not None
     if is_member and other.health is Health.LOST:
         return None

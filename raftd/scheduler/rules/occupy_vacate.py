@@ -1,12 +1,12 @@
-"""Occupy and Vacate: how an attempt starts on a slot, how it ends, and what its end changes in its task.
+"""Occupy and Vacate: starting an attempt on a slot, ending it, and applying its outcome to the task.
 
-The commands are checked against the replicated state only, not against what the leader knew when it proposed them.
+Commands are validated against the replicated state alone, never against what the leader knew when it proposed them.
 
-A slot executes at most one task. Further attempts can be *reserved* on it: they have a number and a fencing token, and
-wait on the slot in the order of their reservations. When a command of a log entry has vacated the slot, the next
-attempt takes it after all commands of that entry were applied. This needs no further command. The executor does not
-wait for this: it may have started the next attempt, or even ended it, before the state contains the end of the previous
-one. So the end of a reserved attempt counts like that of a running one.
+A slot executes at most one task. More attempts can be *prefetched* to it (``TaskState.RESERVED``): they already have a
+number and a fencing token, and wait in FIFO order. When an entry vacates the slot, the next attempt is promoted after
+the entry's commands have been applied, without a command of its own. The executor runs ahead of the log: it may start
+or even finish the next attempt before the previous Vacate is applied. A prefetched attempt's outcome therefore counts
+like a running one's.
 """
 
 from __future__ import annotations
@@ -61,35 +61,33 @@ from raftd.scheduler.state.replies import (
 )
 from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 
-# --- state changes, and what the end of an attempt costs its task ----------------------------------------------------
+# --- state transitions and retry policy -------------------------------------------------------------------------------
 
 
-# This part has tables and pure functions that read them; the next part changes the records. ``settle`` decides by how
-# the attempt ended, whether it had been asked to stop, and the failures and crashes of the task so far:
+# The tables and functions up to ``occupy`` are pure. ``settle`` derives a task's next state from the attempt's outcome,
+# any stop request, and the task's failure and crash counts:
 #
-# - An error of the task or its run timeout is a *failure*. It uses up one retry.
-# - The death of the worker process or the loss of the node is a *crash*. Crashes do not use up retries. They have a
-#   limit of their own, so that a task that always kills its node is not retried forever. A lost node counts as a crash
-#   because the cluster cannot tell a node that the task has killed from one that is cut off from the network.
-# - If the machine of the lost node had run out of memory, the task may be the cause. After two such nodes the task
-#   fails, so that it does not take down a third node. It runs again only after ``raftctl task retry``.
-# - An attempt that never started, or that the node gave back without being asked, is a *return*. It costs only a short
-#   wait.
-# - A reserved attempt that is withdrawn, or whose node is lost before its turn, costs nothing.
-# - An attempt that was asked to stop ends as the request says, whatever the executor reports. The exception is an
-#   attempt that succeeded before the request reached it: its result counts. An attempt that was stopped because of a
-#   drain costs nothing, and its task returns to the queue at once.
+# - A task error or run timeout is a *failure* and consumes one retry.
+# - A dead slot process or lost node is a *crash*. Crashes consume no retries but have their own limit, so that a poison
+#   task is not retried forever. Node loss counts because a node that the task killed is indistinguishable from a
+#   partitioned one.
+# - If the lost node's host ran out of memory, the task is a suspect. After two such nodes it fails rather than take
+#   down a third, and runs again only after ``raftctl task retry``.
+# - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
+# - A prefetched attempt that is retracted, or whose node is lost before its promotion, costs nothing.
+# - A stop request overrides the executor's report, unless the attempt succeeded before the request arrived. An attempt
+#   stopped by a drain costs nothing, and its task is requeued immediately.
 
 TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
     {
         TaskState.PENDING: (
             TaskState.RUNNING,
             TaskState.RESERVED,
-            TaskState.FAILED,  # its queue timeout has passed
+            TaskState.FAILED,  # queue timeout
             TaskState.CANCELLED,
         ),
-        # A reserved task can end without having been RUNNING in the replicated state. The executor starts it when the
-        # previous task on the slot ends. Both tasks may have ended before the end of the previous one is applied.
+        # A prefetched task can skip RUNNING in the replicated state: the executor starts it as soon as its predecessor
+        # finishes, and both may finish before the predecessor's Vacate is applied.
         TaskState.RESERVED: (
             TaskState.PENDING,
             TaskState.RUNNING,
@@ -109,11 +107,11 @@ TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
         TaskState.CANCELLED: (),
     }
 )
-"""For each state, the states that can follow. Terminal states have none."""
+"""The legal successors of each task state."""
 
 
 class Charge(IntEnum):
-    """Which counter of its task an attempt increases when it ends, for example ``Task.failures``."""
+    """The task counter, such as ``Task.failures``, that a finished attempt increments."""
 
     NOTHING = 0
     FAILURE = 1
@@ -126,8 +124,7 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
         AttemptOutcome.SUCCEEDED: Charge.NOTHING,
         AttemptOutcome.FAILED: Charge.FAILURE,
         AttemptOutcome.TIMED_OUT: Charge.FAILURE,
-        # This line is only for attempts that a node has stopped although the cluster did not ask for it. ``settle``
-        # handles attempts that the cluster has cancelled.
+        # Applies only if the node stopped the attempt on its own. ``settle`` handles requested cancellations.
         AttemptOutcome.CANCELLED: Charge.RETURN,
         AttemptOutcome.CRASHED: Charge.CRASH,
         AttemptOutcome.LOST: Charge.CRASH,
@@ -136,21 +133,20 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
         AttemptOutcome.OUT_OF_MEMORY: Charge.CRASH,
     }
 )
-"""Which counter of the task increases after each outcome of an attempt. ``settle`` handles special cases, for example
-attempts that the cluster has cancelled."""
+"""The default charge for each attempt outcome. ``settle`` handles the exceptions, such as stop requests."""
 
 MAX_NODES_OUT_OF_MEMORY = 2
-"""If this many nodes have run out of memory and died while they ran the same task, the task is not started again."""
+"""A task fails once this many distinct nodes have run out of memory and died while running it."""
 
 RETURN_BACKOFF_FIRST_MS = 200
 RETURN_BACKOFF_MAX_MS = 10_000
 
 
 class Settlement(Struct, frozen=True, gc=False):
-    """What happens to a task after an attempt has ended.
+    """The effect of a finished attempt on its task.
 
     Attributes:
-        delay_ms: how long a task waits before its next attempt.
+        delay_ms: the backoff before the next attempt.
         reason: why the task failed or was cancelled.
     """
 
@@ -163,10 +159,10 @@ class Settlement(Struct, frozen=True, gc=False):
 def settle(
     task: Task, outcome: AttemptOutcome, reason: str, measured: Measured, crash_limit: int, random_u64: int
 ) -> Settlement:
-    """Decide what happens to a running or reserved task whose current attempt has ended.
+    """Decide the next state of a running or prefetched task whose current attempt has finished.
 
     Args:
-        random_u64: the random number of the log entry. It spreads retries that would start at the same time.
+        random_u64: the log entry's random seed, for backoff jitter.
     """
     attempt = task.attempts[-1]
     if outcome is AttemptOutcome.SUCCEEDED:
@@ -177,12 +173,12 @@ def settle(
             return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, reason)
         return Settlement(TaskState.CANCELLED, Charge.NOTHING, 0, attempt.reason or reason)
     if attempt.stopping is StopReason.DRAINED:
-        # The attempt was stopped because its node is drained. So its outcome says nothing about the task.
+        # The outcome reflects the drain, not the task.
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
     if attempt.stopping is StopReason.TIMED_OUT:
         outcome = AttemptOutcome.TIMED_OUT
     if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:
-        # The node was lost before it reported the start of this attempt. So do not count this as a crash of the task.
+        # The node never reported starting this attempt, so do not charge the task a crash.
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0, "")
     charge = CHARGES[outcome]
     if charge is Charge.NOTHING:
@@ -212,7 +208,7 @@ def settle(
 
 
 def _hold_reason(task: Task) -> str:
-    """Return why a task is put on hold after its node was lost for lack of memory, or "" if it can be placed again."""
+    """Return why a task is put on hold after an out-of-memory node loss, or "" if it may be requeued."""
     earlier = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
     nodes = sorted(earlier | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
@@ -221,13 +217,13 @@ def _hold_reason(task: Task) -> str:
 
 
 def backoff_ms(retry_number: int, first_ms: int, max_ms: int, random_u64: int) -> int:
-    """Return the delay before a retry. It doubles with each retry up to ``max_ms``, and is then reduced by up to half.
+    """Return an exponential backoff, capped at ``max_ms`` and reduced by up to 50% jitter.
 
-    The reduction is random, so that tasks that failed together do not start together. All nodes compute the same delay,
-    because only integers are used.
+    Jitter keeps tasks that failed together from restarting together. Integer arithmetic makes the result identical on
+    all replicas.
 
     Args:
-        times: number of the retry, from 1.
+        retry_number: 1 for the first retry.
     """
     full_ms = min(first_ms << min(retry_number - 1, 40), max(first_ms, max_ms))
     half_ms = full_ms // 2
@@ -235,7 +231,7 @@ def backoff_ms(retry_number: int, first_ms: int, max_ms: int, random_u64: int) -
 
 
 def mix(random_u64: int, salt: int) -> int:
-    """Derive another 64-bit random number for each salt (finalizer of SplitMix64, Steele et al. 2014)."""
+    """Derive a 64-bit pseudorandom value from a seed and a salt (SplitMix64 finalizer, Steele et al. 2014)."""
     mask = (1 << 64) - 1
     value = (random_u64 + salt * 0x9E3779B97F4A7C15) & mask
     value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & mask
@@ -244,10 +240,9 @@ def mix(random_u64: int, salt: int) -> int:
 
 
 def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
-    """Start an attempt of a pending task on a free slot of a node that is up and ready.
+    """Start an attempt of a pending task on a free slot. The node must be up and ready.
 
-    With ``reserve`` the slot may be occupied. Then the attempt waits until the attempts before it on the slot have
-    ended.
+    With ``command.reserve``, the slot may be occupied, and the attempt is then prefetched behind the others on it.
     """
     state = ctx.state
     task = state.tasks.get(command.task_id)
@@ -268,7 +263,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     rejection = _validate_node(node, command) or _validate_slots(slots, command, task.spec)
     if rejection is not None:
         return rejection
-    # If the slot has become free since the command was proposed, the attempt starts at once.
+    # If the slot has been freed since the proposal, start the attempt immediately.
     waits = command.reserve and slots.is_occupied(command.slot)
     if waits:
         rejection = _validate_prefetch(state, slots, command.slot)
@@ -302,7 +297,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     state.replace_task(task, placed)
     ctx.effects.append(Assigned(ctx.index, node.name, node.incarnation, placed, attempt))
     if waits:
-        # Only the executor learns about the reservation. For users the task is still pending.
+        # Prefetching is visible only to the executor. Users still see the task as pending.
         slots.reserve(command.slot, task.id)
     else:
         slots.run(attempt.slots, task.id)
@@ -311,7 +306,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
 
 
 def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
-    """Start an attempt of a task that a submission in the same entry has just created."""
+    """Start an attempt of a task that was submitted earlier in the same entry."""
     reply = ctx.replies[command.position] if 0 <= command.position < len(ctx.replies) else None
     offset = command.offset
     if isinstance(reply, Merged) and 0 <= offset < len(reply.replies):
@@ -329,7 +324,7 @@ def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
 
 
 def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
-    """End the current attempt of a task. Refuse the command if it names another attempt or fencing token."""
+    """End a task's current attempt and free its slots. Reject a stale attempt number or fencing token."""
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None:
@@ -344,8 +339,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     output_files = command.output_files
     error = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
     if error:
-        # The result or the output files are not valid. Do not refuse this command: the slot would then stay occupied
-        # for ever. End the attempt without a result.
+        # Rejecting the command would leak the slot, so end the attempt and discard the invalid result and files.
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, error
         result, output_files = None, ()
@@ -364,7 +358,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     if isinstance(ended.result, BlobRef):
         record_holders(state, ended.result, command.blob_holders)
     if attempt.node in state.lacking_output and command.started_at_ms and not measured.silent:
-        state.lacking_output[attempt.node] += 1  # the member may be removed before it hands over again
+        state.lacking_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, ended.state)
 
@@ -374,7 +368,7 @@ def _is_valid_usage(usage: Usage) -> bool:
 
 
 def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
-    """Add what an attempt has used to the figures of its job, which may have too many tasks to read them all."""
+    """Aggregate an attempt's resource usage into its job, so that queries need not scan the job's tasks."""
     job = ctx.state.jobs[job_id]
     before = job.usage or Usage()
     peak_bytes = max(before.peak_memory_bytes, usage.peak_memory_bytes)
@@ -383,10 +377,10 @@ def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
 
 
 def flush_slots(ctx: ApplyContext) -> None:
-    """Write the changed slots to the records of their nodes, and start the next reserved task on each free slot.
+    """Flush buffered slot changes to the node records, promoting the next prefetched task on each freed slot.
 
-    This happens after all commands of the entry. The entry may contain the ends of several short tasks that ran on the
-    same slot one after the other. Then only the next task is marked as running, and not each of those that have ended.
+    This is deferred because one entry may finish several short tasks that ran back to back on a slot. Only the task
+    after them needs to be marked as running.
     """
     loaded, ctx.slots = ctx.slots, {}
     for slots in loaded.values():
@@ -399,9 +393,9 @@ def flush_slots(ctx: ApplyContext) -> None:
 
 
 def _promote(ctx: ApplyContext, task: Task) -> None:
-    """Let a reserved attempt run, because its slot has become free."""
+    """Mark a prefetched attempt as running, now that its slot is free."""
     attempt = task.attempts[-1]
-    # Only a reserved attempt can be withdrawn. This one runs now, so drop the request to withdraw it.
+    # A running attempt cannot be retracted, so drop any pending retraction.
     retracted = attempt.stopping is StopReason.WITHDRAWN
     promoted = replace(
         attempt,
@@ -431,13 +425,10 @@ def end_attempt(
     times_ms: tuple[int, int] | None = None,
     measured: Measured = NOT_MEASURED,
 ) -> Task:
-    """End the current attempt of a running or reserved task and update the task. The caller frees the slot.
+    """End a running or prefetched attempt and return the updated task. The caller frees the slot.
 
     Args:
-        times_ms: when the attempt started and ended. Without it, the attempt has not started, and ends now.
-
-    Returns:
-        The new record of the task.
+        times_ms: the attempt's start and end times. If omitted, it never started and ends now.
     """
     state = ctx.state
     attempt = task.attempts[-1]
@@ -462,7 +453,7 @@ def end_attempt(
         SlotFreed(ctx.index, attempt.node, attempt.incarnation, attempt.slot, task.id, attempt.token)
     )
     if settled.state is TaskState.PENDING and settlement.charge is Charge.NOTHING and was_prefetched:
-        return settled  # users see a reserved task as pending, so nothing has changed for them
+        return settled  # no event: users already saw the prefetched task as pending
     ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, ended.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
@@ -472,7 +463,7 @@ def _apply_settlement(
     ctx: ApplyContext, task: Task, ended: Attempt, settlement: Settlement, result: bytes | BlobRef | None
 ) -> Task:
     terminal = settlement.state.terminal
-    # The result of a failed attempt describes the error. Keep it only if there is no retry.
+    # A failed attempt's result describes the error. Keep it only for the final attempt.
     task_error = settlement.state is TaskState.FAILED and ended.outcome is AttemptOutcome.FAILED
     charge, delay_ms = settlement.charge, settlement.delay_ms
     return replace(
@@ -514,7 +505,7 @@ def _validate_slots(slots: NodeSlots, command: Occupy, spec: TaskSpec) -> Reject
     if not slots.has_capacity(len(requested)) and not any(map(slots.is_occupied, requested)):
         return _retryable(f"all slots of node {node.name!r} are busy")
     for name, value in spec.require:
-        # The label may have been removed after the command was proposed.
+        # The label may have been removed since the proposal.
         if (name, value) not in node.all_labels:
             return _retryable(
                 f"node {node.name!r} has no label {name}={value}, which t{command.task_id} requires"
@@ -543,9 +534,9 @@ def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection |
 def _pick_gpus(
     state: State, slots: NodeSlots, needs: Needs, position: int, *, waits: bool
 ) -> tuple[str, ...] | Rejection:
-    """Return the GPUs for a new attempt, or which of its needs are not met now."""
+    """Check a new attempt's resource requests and named limits, and return the GPUs to assign to it."""
     if waits:
-        # The executor starts a reserved attempt without asking, so nothing could be checked at that time.
+        # The executor starts prefetched attempts on its own, so resources could not be checked at start time.
         return _retryable("a task that needs memory, GPUs or a limit cannot be reserved")
     for name, limit in needs.limits:
         if len(state.indexes.limits[name].running) >= limit:
@@ -561,7 +552,7 @@ def _retryable(message: str) -> Rejection:
 
 
 def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
-    """Return why a result is not valid; empty if it is."""
+    """Return an error message for an invalid result, or "" if it is valid."""
     if isinstance(result, BlobRef):
         return "" if is_valid_ref(result) else stored_strings.INVALID_RESULT
     if result is not None and len(result) > settings.max_inline_result_bytes:
@@ -572,7 +563,7 @@ def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
 
 
 def outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
-    """Return why output files are not valid; empty if they are."""
+    """Return an error message for invalid output files, or "" if they are valid."""
     if len(files) > MAX_FILES:
         return stored_strings.TOO_MANY_OUTPUTS.format(count=len(files), limit=MAX_FILES)
     if all(0 < len(name) <= MAX_FILE_NAME_CHARS and is_valid_ref(ref) for name, ref in files):

@@ -1,4 +1,4 @@
-"""SetPriority and SetPaused: change the specs of tasks that have not ended. A job includes its retries."""
+"""SetPriority and SetPaused: reprioritize, pause and resume unfinished tasks. Targeting a job includes its retries."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from raftd.scheduler.state.replies import Affected, JobChange, Rejection, Reply,
 
 
 def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
-    """Change the priority of a task, or of all tasks of a job that have not ended. Idempotent.
+    """Change the priority of a task or of a job's unfinished tasks. Idempotent.
 
-    A running task continues. Its new priority counts if it returns to the queue.
+    A running task is not preempted. Its new priority applies if it is requeued.
     """
     state, priority = ctx.state, command.priority
     target = validate_priority(priority) or find_task_or_job(state, command.task_id, command.job_id)
@@ -31,7 +31,7 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
         )
     for task in tasks:
         if task.spec.priority != priority:
-            # To save memory, the tasks of an array share one spec object.
+            # Intern the spec so that array tasks keep sharing one object.
             spec = ctx.intern(replace(task.spec, priority=priority))
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
     if isinstance(target, Job) and not target.stopping and (large := state.arrays.get(target.id)):
@@ -42,9 +42,9 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
 
 
 def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
-    """Pause or resume a task, or all tasks of a job that have not ended. Idempotent.
+    """Pause or resume a task or a job's unfinished tasks. Idempotent.
 
-    A running task continues. It is marked, too, so that it does not start again after a failure.
+    A running task continues, but is flagged so that it does not restart after a failure.
     """
     state, paused = ctx.state, command.paused
     target = find_task_or_job(state, command.task_id, command.job_id)
@@ -60,14 +60,14 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
     if isinstance(target, Task):
         if changed:
             ctx.task_changed(TaskChange.PAUSED if paused else TaskChange.RESUMED, state.tasks[target.id])
-    # A job that has ended can be resumed, so that its retries do not begin paused.
+    # Allow resuming a finished job, so that its future retries are not created paused.
     elif changed or (target.paused != paused and (tasks or not paused)):
         _pause_job(ctx, target, paused)
     return affected
 
 
 def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
-    """Pause or resume a task that has not ended. Its queue timeout begins again."""
+    """Pause or resume an unfinished task, and restart its queue timeout."""
     new = replace(task, spec=ctx.intern(replace(task.spec, paused=paused)), changed_index=ctx.index)
     if task.spec.queue_timeout_ms:
         new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
@@ -77,7 +77,7 @@ def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
 
 
 def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
-    """Pause or resume the tasks of a job that do not exist yet: retries, and the rest of a large array."""
+    """Pause or resume a job's future tasks: retries, and the unmaterialized part of a large array."""
     job = replace(job, paused=paused, changed_index=ctx.index)
     ctx.state.put_job(job)
     ctx.job_changed(JobChange.PAUSED if paused else JobChange.RESUMED, job)
@@ -88,7 +88,7 @@ def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
 
 
 def _select_unfinished(state: State, target: Task | Job) -> tuple[list[Task], Affected]:
-    """Return the records that a command changes, and its reply, which also counts tasks without a record."""
+    """Return the target's unfinished task records, and a reply whose count includes unmaterialized tasks."""
     if isinstance(target, Task):
         tasks = [] if target.state.terminal else [target]
         return tasks, Affected(len(tasks), target.state)

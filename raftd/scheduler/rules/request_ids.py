@@ -1,14 +1,12 @@
-"""Request ids: they make sure that a submission that is sent twice creates its tasks only once.
+"""Request deduplication: idempotency keys ensure that a resent submission creates its tasks only once.
 
-Each accepted request is recorded with its id, a digest of its content and its answer. A repeated request gets the same
-answer.
+Each accepted request is recorded with its id, a content digest and its reply. A duplicate receives the recorded reply.
 
-A request usually contains the age of its id. The record of such a request is deleted after the retention time. If the
-same id comes again later, the request is refused, because it is too old.
+Requests usually carry the age of their id. Their records expire after the retention period, and any later duplicate is
+rejected as too old.
 
-A request contains no age if the client does not know it, for example because the user has chosen the id. The record of
-such a request is kept for at least the retention time, and until the records of all tasks that it created are deleted.
-After that, the same id counts as new.
+The age is omitted if the client does not know it, as with a user-chosen id. Such a record is kept until the retention
+period has passed and all its tasks have been evicted. After that, the id is treated as new.
 """
 
 from __future__ import annotations
@@ -34,48 +32,45 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 
 IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
-"""The records with a request id."""
+"""Commands and merged submissions that carry a request id."""
 
 MAX_REQUEST_ID_CHARS = 128
 
 OWNER_SEPARATOR = "\x1f"
-"""If the name of a submitter is proved, the log has this name and this character before each of its request ids. So one
-owner cannot use up the ids of another one."""
+"""An authenticated submitter's request ids are prefixed with its name and this separator, so that one owner cannot
+claim another's ids."""
 
 DIGEST_BYTES = 16
-"""The length of the digest, which is the beginning of a SHA-256. It detects mistakes; it does not protect against
-forgery."""
+"""Length of the truncated SHA-256 digest. It detects accidental id reuse, not forgery."""
 
 MAX_TRANSIT_MS = 1_800_000
-"""The longest time that a request can be in transit: 30 minutes. This is twice the time after which TCP on Linux gives
-up if it gets no acknowledgement."""
+"""Assumed maximum transit time: 30 minutes, twice as long as Linux retransmits unacknowledged TCP data."""
 
 
 def strip_owner(text: str) -> str:
-    """Return a request id or the name of a client as the client has chosen it, without its owner (``OWNER_SEPARATOR``)."""
+    """Remove the owner prefix from a request id or client name (see ``OWNER_SEPARATOR``)."""
     return text.split(OWNER_SEPARATOR, 1)[-1]
 
 
 def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
-    """Return the earliest cluster time at which a request id can have been created.
+    """Return the earliest cluster time at which a request id may have been created.
 
-    A request may have been in transit for a long time after its client stated the age of the id. So the id is assumed
-    to be older than stated: by half of the retention time, but at most by ``MAX_TRANSIT_MS``. Otherwise this could
-    happen: a client sends a request twice, and the second copy arrives after the record of the first one was deleted.
-    The second copy would look new and create the same tasks again.
+    The reported age excludes transit time, so it is padded by half the retention period, up to ``MAX_TRANSIT_MS``.
+    Without this margin, a delayed duplicate could arrive after the original's record expired, look new, and create the
+    tasks again.
 
     Args:
-        age_ms: the age that the client states.
+        age_ms: the age reported by the client.
         now_ms: cluster time.
     """
     return max(1, now_ms - age_ms - min(MAX_TRANSIT_MS, settings.request_retention_ms // 2))
 
 
 def normalize_spec(spec: TaskSpec) -> TaskSpec:
-    """Return the part of a submission that must be the same if the submission is repeated with the same request id.
+    """Strip the fields that may differ between duplicates of a submission.
 
-    This is everything except the environment, the directory and the process of the submitter. A variable of the shell
-    may have changed when a user repeats a command, and a new process encrypts the environment with a new key.
+    These are the submitter's environment, working directory and process. Shell variables may change before a user
+    reruns a command, and each process encrypts the environment with a fresh key.
     """
     if spec.program or spec.surroundings_digest:
         spec = replace(spec, program="", surroundings_digest="")
@@ -86,12 +81,12 @@ def normalize_spec(spec: TaskSpec) -> TaskSpec:
 
 
 def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
-    """Return a digest of the content of a submission. It is the same on every node and in every version."""
+    """Return a submission's content digest, which is stable across nodes and versions."""
     return _digest("submit", normalize_spec(spec), array, tuple(after))
 
 
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:
-    """Return the digest of the submission of a graph."""
+    """Return a graph submission's content digest."""
     tasks = [replace(task, spec=normalize_spec(task.spec)) for task in tasks]
     return _digest("graph", name, tuple(tasks), max_failures)
 
@@ -99,20 +94,20 @@ def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> by
 def retry_digest(
     task_id: int, job_id: int | None = None, failed_only: bool = False, memory_mib: int = 0
 ) -> bytes:
-    """Return the digest of the retry of a task or of a job; see ``Retry``."""
+    """Return the content digest of a ``Retry`` command."""
     parts = ("retry", task_id) if job_id is None else ("retry job", job_id, failed_only)
     return _digest(*parts, memory_mib) if memory_mib else _digest(*parts)
 
 
 def _digest(*parts: object) -> bytes:
-    # The encoding of a record begins with the number of all its fields, which grows with new versions. So convert
-    # records to dicts, whose encoding depends only on the fields that are set.
+    # A record's encoding starts with its field count, which grows across versions. Convert records to dicts, whose
+    # encoding depends only on the fields that are set.
     plain = to_builtins(parts, builtin_types=(bytes,))
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
 def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
-    """Return the answer to a request whose id is known, too old or malformed; None if the request is new."""
+    """Replay the reply to a duplicate, or reject a conflicting, expired or malformed id. Return None for a new one."""
     settings = ctx.state.settings
     request_id = strip_owner(command.request_id)
     record = ctx.state.requests.get(command.request_id)
@@ -144,7 +139,7 @@ def record_request(
     job_id: int | None = None,
     revived_count: int = 0,
 ) -> Accepted:
-    """Record which tasks an accepted request created, and return its answer."""
+    """Record the tasks that an accepted request created, and return its reply."""
     ctx.state.requests.add(
         RequestRecord(
             command.request_id,
@@ -152,8 +147,8 @@ def record_request(
             first_task_id,
             count,
             job_id,
-            # A client may repeat the request after this record has expired. Then the request id is older than the
-            # retention time, so ``deduplicate`` refuses the request.
+            # By the time this record expires, the id is older than the retention period, so ``deduplicate`` rejects any
+            # later duplicate.
             expires_at_ms=ctx.now_ms + ctx.state.settings.request_retention_ms,
             has_age=command.created_ms > 0,
             revived_count=revived_count,

@@ -1,7 +1,7 @@
-"""Turn the state in a backup into the first state of a new cluster, and keep old passwords out of backups.
+"""Backup and restore: derive a new cluster's initial state from a backup, and redact old secrets from backups.
 
-The old cluster may still run somewhere, and tasks may have ended since the backup was made. So the new cluster accepts
-no old node and no old attempt, and starts nothing until an operator says so.
+The old cluster may still be running, and tasks may have finished since the backup. The new cluster therefore fences off
+all old nodes and attempts, and runs nothing until an operator uncordons its nodes.
 """
 
 from __future__ import annotations
@@ -28,28 +28,27 @@ from raftd.scheduler.state.replicated import ApplyContext, FrozenState
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
 
 SKIPPED_IDS = 1_000_000
-"""The old cluster may have given ids to further tasks after the backup. The new cluster does not use these ids, so that
-an id in somebody's notes never names another task."""
+"""The old cluster may have allocated more ids after the backup. Skip them, so that no id refers to two tasks."""
 
 _KEPT_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
 
 
 def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[str]) -> None:
-    """Make the state that of a new cluster.
+    """Turn a restored state into a new cluster's initial state.
 
     Args:
-        genesis: the id, the epoch and the members of the new cluster.
-        stored_blobs: the digests of the blobs that all members of the new cluster have.
+        genesis: the new cluster's id, epoch and members.
+        stored_blobs: digests of the blobs present on all new members.
     """
     state = ctx.state
     for node in list(state.nodes.values()):
         _remove_node(ctx, node)
     state.genesis = genesis
-    state.format = FORMAT  # an older version would compute another state from the same backup
+    state.format = FORMAT  # an older version would derive a different state from the same backup
     state.removed_stores = frozenset()
     state.lacking_output = {}
     state.invitations = ()
-    for task, schedule in state.schedules():  # or the leader would cancel those of all invited persons
+    for task, schedule in state.schedules():  # otherwise the leader would cancel invited users' schedules
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))
     state.keys = Keys()
     add_initial_members(ctx, genesis)
@@ -61,18 +60,18 @@ def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[
         if record.ref.digest in stored_blobs:
             state.put_blob(replace(record, holders=members, last_removed=""))
         else:
-            # With a record, clients would not send the blob again, and new tasks that need it would be accepted.
+            # A stale record would make clients skip the upload, and admit tasks that need the missing blob.
             state.delete_blob(key)
 
 
 def _remove_node(ctx: ApplyContext, node: Node) -> None:
-    """Put the tasks of a node back into the queue, and delete its record."""
+    """Requeue a node's tasks and delete its record."""
     state = ctx.state
     for task_id in node.task_ids:
         task = state.tasks[task_id]
         attempt = task.attempts[-1]
         if attempt.stopping not in _KEPT_REASONS:
-            # The node did not crash. Without this, the task could exceed its limit of crashes, and would fail.
+            # Treat this as a drain. Charging a crash could push the task over its crash limit.
             stopped = replace(attempt, stopping=StopReason.DRAINED)
             state.replace_task(task, replace(task, attempts=(*task.attempts[:-1], stopped)))
     node_lost(ctx, NodeLost(node.name, node.incarnation))
@@ -81,7 +80,7 @@ def _remove_node(ctx: ApplyContext, node: Node) -> None:
 
 
 def redact_environments(frozen: FrozenState) -> FrozenState:
-    """Remove the environments that only ended tasks have: their keys and values, and the records of their blobs."""
+    """Redact runtime environments that only finished tasks use: their encryption keys, values and blob records."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
     needed = {_environment_key(task.spec) for task in tasks if not task.state.terminal}
@@ -95,7 +94,7 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
         digests.add(files.pop(SURROUNDINGS, None))
         env = dict.fromkeys(dict(spec.env), "") | {SURROUNDINGS_VARIABLE: NOT_IN_BACKUP}
         directory, _, variables = spec.surroundings_digest.partition(":")
-        if variables:  # with their digest, a reader could test guesses of a password
+        if variables:  # the digest would allow offline password guessing
             spec = replace(spec, surroundings_digest=f"{directory}:{NOT_IN_BACKUP}")
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
@@ -107,14 +106,14 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
 
 
 def _environment_key(spec: TaskSpec) -> str:
-    """Return a text that is equal for tasks with the same environment: its key, or else its values."""
-    # Clients other than the SDK may put the values into the record.
+    """Identify a task's environment by its encryption key or, failing that, its values."""
+    # Clients other than the SDK may store the values inline.
     return split_surroundings(dict(spec.env).get(SURROUNDINGS_VARIABLE, ""))[0] or repr(spec.env)
 
 
 def _map_specs(frozen: FrozenState, transform: Callable[[TaskSpec], TaskSpec]) -> FrozenState:
-    """Return the state with changed specs of all tasks and arrays."""
-    memoized = cache(transform)  # tasks of an array share one spec, and must also share the new one
+    """Return the state with ``transform`` applied to every task and array spec."""
+    memoized = cache(transform)  # preserve spec sharing among array tasks
 
     def map_task(record: Task | PackedTask) -> Task | PackedTask:
         if isinstance(record, SharedSpecTask):

@@ -1,13 +1,13 @@
-"""How long records are kept: limits for ended tasks and request ids, and the Purge command.
+"""Retention of finished tasks and request ids, and the Purge command.
 
-The record of an ended task is deleted for one of three reasons, and the oldest one goes first:
+Finished tasks are evicted, oldest first, under three limits:
 
-- It is older than ``Settings.tasks_kept_ms``, counted from the end of the last job that needs it (``state.expiry``).
-- Its owner has more than ``Settings.tasks_kept`` ended tasks. So one person's tasks do not push out those of others.
-- All such records together exceed ``Settings.max_queue_memory_bytes``, and its owner has the most bytes of them.
+- Age: ``Settings.tasks_kept_ms`` after the last job that needs the task has finished (``state.expiry``).
+- Count: ``Settings.tasks_kept`` per owner, so that one user's tasks do not displace another's.
+- Size: ``Settings.max_queue_memory_bytes`` in total, evicting from the owner who uses the most.
 
-Each log entry that is applied deletes only a limited number of records, so that no entry takes long to apply. Which
-records are deleted depends only on the state and the entry.
+Eviction is incremental: each log entry has a budget, which bounds its apply time. It is also deterministic, depending
+only on the state and the entry.
 """
 
 from __future__ import annotations
@@ -27,16 +27,15 @@ from raftd.scheduler.state.replies import Purged, Rejection, Reply, job_not_foun
 _BASE_BUDGET = 16
 
 MEMORY_EVICTION_BUDGET = 10_000
-"""How many more records an entry may delete while the ended tasks have too many bytes. One large task can need the room
-of hundreds of small ones."""
+"""Extra evictions allowed per entry while over the size limit. One large task can displace hundreds of small ones."""
 
 
 def enforce_retention(state: State, commands_count: int, created_count: int) -> None:
-    """Delete records that have exceeded their age or number.
+    """Evict records that exceed a retention limit, within a budget proportional to the entry's size.
 
     Args:
         commands_count: number of commands in the entry.
-        created_count: number of tasks that the entry has created.
+        created_count: number of tasks it created.
     """
     budget = _BASE_BUDGET + 2 * (commands_count + created_count)
     _evict_over_count(state, _expire(state, budget))
@@ -46,10 +45,10 @@ def enforce_retention(state: State, commands_count: int, created_count: int) -> 
 
 
 def _expire(state: State, budget: int) -> int:
-    """Delete records that have exceeded the age limit, and return the remaining budget."""
-    by_job = state.format >= 7  # format 6 counts from the end of each task
+    """Evict tasks past the age limit, and return the remaining budget."""
+    by_job = state.format >= 7  # format 6 ages each task individually
     while budget:
-        state.expiry.refresh()  # a deletion can release other groups
+        state.expiry.refresh()  # an eviction can unpin other groups
         key = state.expiry.queue.first if by_job else state.indexes.oldest_finished
         if key is None or state.cluster_time_ms - key_order(key) <= state.settings.tasks_kept_ms:
             break
@@ -70,7 +69,7 @@ def _evict_over_count(state: State, budget: int) -> None:
     if indexes.finished_count > settings.tasks_kept:
         for _, keys in sorted(
             indexes.finished_by_owner.items()
-        ):  # the order of the dict differs after a snapshot
+        ):  # dict order differs after loading a snapshot
             for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
                 evict_task(state, state.tasks[key_task_id(key)])
                 budget -= 1
@@ -88,7 +87,7 @@ def _evict_over_memory(state: State, budget: int) -> None:
 
 
 def evict_task(state: State, task: Task) -> None:
-    """Delete the record of an ended task. With the last task of a job, delete the job as well."""
+    """Delete a finished task's record, and its job's if it was the last task."""
     state.delete_task(task)
     if task.job_id is not None:
         job = state.jobs[task.job_id]
@@ -101,9 +100,9 @@ def evict_task(state: State, task: Task) -> None:
 
 
 def _are_files_needed(state: State, job: Job) -> bool:
-    """Return whether tasks that depend on the whole job may get the files of its tasks when it has ended.
+    """Return whether a job's dependents may still need its tasks' output files.
 
-    They get none if the job is too large or has returned too many files.
+    Jobs with too many tasks or files cannot serve as input sources.
     """
     is_usable = job.total <= MAX_TASKS and len(job.returned) <= MAX_SOURCE_FILES
     return is_usable and state.indexes.has_dependents(job)
@@ -121,26 +120,25 @@ def _expire_requests(state: State, budget: int) -> None:
 
 
 def _must_retain(state: State, record: RequestRecord) -> bool:
-    """Return whether the record is needed after it has expired.
+    """Return whether an expired request record must be retained.
 
-    Without the record, a repeated request could be accepted as new while the tasks of the first one are still listed.
+    Without it, a duplicate could be accepted as new while the original's tasks are still listed.
     """
     if record.has_age:
-        # The client sends the age of the request id with each request. If it repeats this request after the record has
-        # expired, the request is refused because of its age. So the record is not needed.
+        # A late duplicate carries its age too, and is rejected as expired without the record.
         return False
     return record.job_id in state.jobs if record.job_id is not None else record.first_task_id in state.tasks
 
 
 MAX_PURGED = 2_000
-"""How many records one ``Purge`` command deletes at most. It may contain at most this many task and job ids."""
+"""Maximum number of records that one ``Purge`` deletes, and of ids that it may list."""
 
 
 def purge(ctx: ApplyContext, command: Purge) -> Reply:
-    """Delete records of ended tasks: either the given ones, or all that ended before a time.
+    """Delete finished tasks, selected by id or by finish time.
 
-    Given tasks that have not ended are not deleted; the reply says why. One command deletes at most ``MAX_PURGED``
-    records, so that no entry takes long to apply. A client that gets this number back sends the command again.
+    Unfinished tasks are skipped and reported in the reply. To bound the apply time, at most ``MAX_PURGED`` records are
+    deleted; the client repeats the command if that limit was reached.
     """
     state = ctx.state
     id_count = len(command.task_ids) + len(command.job_ids)

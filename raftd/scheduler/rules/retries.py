@@ -1,26 +1,25 @@
 """Retry: resubmit finished tasks, and requeue the dependents that were cancelled because of them.
 
-A retry is a new task with the spec of the old one. The record of an ended task does not become pending again, so a
-client that has seen the end of a task has seen its final state.
+A retry is a new task with the original's spec. A finished task never becomes pending again, so a terminal state that a
+client has observed is final.
 
-If the old task has not succeeded, the new one *replaces* it: in the dependencies and inputs of later retries, and for
-the tasks that depend on its job. As long as a replacement can succeed, a further retry replaces nothing. So a cancelled
-task comes back only once, however often its dependency is retried.
+If the original did not succeed, the retry *replaces* it, both in the dependencies and inputs of later retries and for
+the dependents of its job. While a replacement can still succeed, additional retries replace nothing. A cancelled
+dependent is thus requeued only once, however often its dependency is retried.
 
-Since format 7, a retry obeys the concurrency limit, the priority and the pause of every job it counts in.
+Since format 7, a retry inherits the concurrency limit, priority and paused state of every job it counts in.
 
-Example: the job j1 has the tasks t1 and t2. The task t3 depends on j1, and t4 depends on t3. When t2 fails, t3 and t4
-are cancelled. Their records keep their dependencies, and are marked as ``revivable``. Then ``retry t2`` does all of
-this in one log entry:
+Example: job j1 consists of t1 and t2; t3 depends on j1, and t4 on t3. When t2 fails, t3 and t4 are cancelled, but keep
+their dependencies and are marked ``revivable``. ``retry t2`` then does the following in one log entry:
 
-1. It creates t5 with the spec of t2 (``_create_tasks``).
-2. It notes that t5 replaces t2: ``t2.replaced_by`` is t5, ``t5.counts_in`` is j1, and ``j1.retrying`` is 1
-   (``_replace``). Now each task of j1 has succeeded or still can, so the tasks that depend on j1 may come back.
-3. It creates t6 with the spec of t3. It depends on j1, and so waits for t5. It replaces t3 (``_requeue``).
-4. Because t3 is replaced, it creates t7 with the spec of t4. It depends on t6 instead of t3.
+1. Create t5 from t2's spec (``_create_tasks``).
+2. Record that t5 replaces t2: ``t2.replaced_by`` is t5, ``t5.counts_in`` is j1, and ``j1.retrying`` is 1
+   (``_replace``). Every task in j1 has now succeeded or still can, so j1's dependents can be requeued.
+3. Create t6 to replace t3 (``_requeue``). It depends on j1, and therefore waits for t5.
+4. Create t7 to replace t4. It depends on t6 instead of t3.
 
-When t5 succeeds, ``j1.retrying`` is 0 and ``j1.repaired`` is 1, so t6 starts. If t5 fails, t6 and t7 are cancelled, and
-the next ``retry`` of t2 or t5 does the same again. The records of t2, t3 and t4 keep their states all the time.
+If t5 succeeds, ``j1.retrying`` drops to 0, ``j1.repaired`` becomes 1, and t6 starts. If t5 fails, t6 and t7 are
+cancelled, and the next retry of t2 or t5 repeats the process. The states of t2, t3 and t4 never change.
 """
 
 from __future__ import annotations
@@ -78,8 +77,7 @@ from raftd.scheduler.state.replies import Accepted, Rejection, Reply, job_not_fo
 from raftd.scheduler.state.resources import check_needs
 
 MAX_CREATED = 10_000
-"""An entry that has created this many tasks requeues no more, because a node does nothing else while it applies it.
-"""
+"""Stop requeuing dependents once an entry has created this many tasks, because applying an entry blocks the node."""
 
 _UNSUCCESSFUL = (TaskState.FAILED, TaskState.CANCELLED)
 
@@ -88,10 +86,10 @@ _Plan: TypeAlias = Callable[[], Accepted]
 
 
 def retry(ctx: ApplyContext, command: Retry) -> Reply:
-    """Resubmit a finished task or the finished tasks of an array, or start a run of a schedule.
+    """Resubmit a finished task or an array's finished tasks, or trigger a schedule.
 
-    The retries of an array form a new job with the same indexes and limits. Unless the array is large, this job reuses
-    the other tasks.
+    An array's retries form a new job with the same indexes and limits. Unless the array is large, that job reuses the
+    remaining tasks.
     """
     if (reply := deduplicate(ctx, command)) is not None:
         return reply
@@ -100,7 +98,7 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
 
 
 def validate_retry(ctx: ApplyContext, command: Retry) -> Rejection | None:
-    """Return why a retry would be rejected, without changing the state."""
+    """Validate a retry without changing the state."""
     plan = _plan(_Request(ctx, command))
     return plan if isinstance(plan, Rejection) else None
 
@@ -109,9 +107,9 @@ class _Request:
     """The working state of one Retry command.
 
     Attributes:
-        skipped: the tasks that cannot be retried, by id, each with the reason.
-        paused: the ids of the jobs and tasks that the user must resume, so that all new tasks can start.
-        limited_jobs: the ids of the jobs whose ``max_running`` applies to the new tasks.
+        skipped: why each skipped task cannot be retried, by task id.
+        paused: ids of the jobs and tasks that the user must resume before all new tasks can start.
+        limited_jobs: ids of the jobs whose ``max_running`` applies to the new tasks.
     """
 
     def __init__(self, ctx: ApplyContext, command: Retry) -> None:
@@ -126,7 +124,7 @@ class _Request:
 
     @property
     def note(self) -> str:
-        """The text for the user about the tasks that are paused or were left out."""
+        """A user-facing notice about paused and skipped tasks."""
         notes = []
         if paused := " ".join(sorted(self.paused)):
             notes.append(
@@ -141,19 +139,19 @@ class _Request:
         return "; ".join(notes)
 
     def detach(self, spec: TaskSpec) -> TaskSpec:
-        """Return the spec for a retry. The client of the old task neither keeps it alive nor reads its output."""
+        """Return a spec detached from the original client, which neither keeps the retry alive nor reads its output."""
         if spec not in self._detached:
             self._detached[spec] = replace(spec, received=(), client="", complete_output=False, paused=False)
         return self._detached[spec]
 
     def with_memory(self, spec: TaskSpec) -> TaskSpec:
-        """Return a spec with the memory request of the command, if it has one."""
+        """Return a spec with the command's memory override, if any."""
         if not self.command.memory_mib:
             return spec
         return replace(spec, needs=replace(spec.needs or Needs(), memory_mib=self.command.memory_mib))
 
     def with_job_rules(self, spec: TaskSpec, jobs: Sequence[Job]) -> TaskSpec:
-        """Return a spec with the concurrency limits of these jobs, and the priority of the newest that has one."""
+        """Return a spec with these jobs' concurrency limits, and the priority of the newest job that sets one."""
         if self.ctx.state.format < 7:
             return spec
         for job in sorted(jobs, key=lambda job: job.id):
@@ -165,12 +163,12 @@ class _Request:
         return spec
 
     def inherit(self, old: Task) -> Task:
-        """Return a finished task with the rules of its jobs in its spec."""
+        """Return a finished task with its jobs' limits and priority applied to its spec."""
         newest = self.ctx.state.effective_task(old.id) or old
         return replace(old, spec=self.with_job_rules(old.spec, _parent_jobs(self.ctx.state, newest)))
 
     def resolve(self, old: Task) -> ResolvedTask | Rejection:
-        """Return the new task for an ended one, with replacements as its dependencies and inputs, or a refusal."""
+        """Resolve a finished task's retry, redirecting its dependencies and inputs to their replacements."""
         state = self.ctx.state
         deps = [dep for dep in old.after if dep != job_throttle(old.job_id or 0)]
         after, sources = _with_retries(state, deps), input_sources(old.spec.inputs)
@@ -179,7 +177,7 @@ class _Request:
         if rejection := _validate_environment(old.spec, f"t{old.id}"):
             return rejection
         task = self.ctx.intern(with_sources(self.detach(old.spec), replacements)), old.array_index, old.values
-        # As in a submission, only the first of the tasks with the same dependencies and inputs is checked.
+        # As at submission, validate each combination of dependencies and inputs only once.
         key = tuple(after), task[0].inputs
         resolution = self._resolutions.get(key) or resolve_task(state, after, *task, self._file_cache)
         if isinstance(resolution, Rejection):
@@ -196,7 +194,7 @@ def _parent_jobs(state: State, task: Task) -> list[Job]:
 
 
 def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
-    """Return dependencies on the retries that have replaced these tasks. Those on jobs and on other tasks stay."""
+    """Redirect dependencies on replaced tasks to their latest retries. All others are unchanged."""
     return [
         replace(dep, target=newest.id)
         if not dep.job and (newest := state.effective_task(dep.target))
@@ -293,7 +291,7 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Rejection:
         selected |= _uncreated_tasks(state, job)
     evicted_count = (job.failed + job.cancelled if failed_only else job.total) - len(selected)
     if evicted_count > 0:
-        # The template of a large array describes all of its tasks.
+        # A large array can still be retried in full from its template.
         retry_hint = f"run all of its tasks again: raftctl retry j{job.id}"
         hint = f"submit the array again, or only tasks that still have records: raftctl task list --job j{job.id}"
         return Rejection(
@@ -305,9 +303,9 @@ def _select_tasks(request: _Request, job: Job) -> dict[int, int] | Rejection:
 
 
 def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> dict[int, int]:
-    """Return the selected tasks of a large array that have no retry that succeeded or still can.
+    """Filter out large-array tasks that already have a successful or unfinished retry.
 
-    ``Task.replaced_by`` links only tasks that both had a record, so this searches the retry jobs by array index.
+    ``Task.replaced_by`` links only materialized tasks, so this searches the retry jobs by array index.
     """
     state = request.ctx.state
     retries: dict[int, int] = {}
@@ -322,7 +320,7 @@ def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> 
 
 
 def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
-    """Yield the id and index of each task of an array, or of its replacement, that succeeded or still can."""
+    """Yield the id and index of each array task, or its replacement, that succeeded or still can."""
     for task in state.tasks.summaries(job.task_ids):
         newest = state.effective_task(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
         if newest is not None and newest.state not in _UNSUCCESSFUL:
@@ -332,13 +330,13 @@ def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
 
 
 def _uncreated_tasks(state: State, job: Job) -> dict[int, int]:
-    """Return the array index of each task that has not been given a record, by task id."""
+    """Return the array index of each unmaterialized task, by task id."""
     positions = range(job.total - job.uncreated, job.total)
     return {job.first_task_id + pos: state.arrays[job.id].array.index_at(pos) for pos in positions}
 
 
 def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
-    """Yield the unsuccessful tasks that a job reuses, and that can be retried as part of it."""
+    """Yield a job's unsuccessful reused tasks that can be retried as part of it."""
     for reused in job.reused:
         task = request.ctx.state.effective_task(reused.task_id)
         if task is None or task.state not in _UNSUCCESSFUL:
@@ -363,13 +361,13 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
         new = _validate_not_replaced(state, old, failed_only=failed_only) or request.resolve(old)
         if not isinstance(new, Rejection):
             tasks.append(new)
-        elif failed_only and (old.after or old.replaced_by):  # the others can still run again
+        elif failed_only and (old.after or old.replaced_by):  # the remaining tasks can still be retried
             request.skipped[old.id] = new
         else:
             return new
     if not tasks:
         return next(iter(request.skipped.values()))
-    # Reused tasks come from other submissions, which can have other limits and other files.
+    # Reused tasks come from other submissions, so their limits and files may differ.
     specs = list(dict.fromkeys([spec for (spec, _, _), _ in tasks]))
     extra_bytes = encoded_bytes(*[values for (_, _, values), _ in tasks])
     return _validate_inputs(state, specs, extra_bytes) or partial(_create_tasks, request, tasks, job)
@@ -402,7 +400,7 @@ def _dependency_error(target: str, resolution: Resolution) -> Rejection:
 
 
 def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Rejection | None:
-    """Refuse a cancelled task that has come back already. With ``failed_only``, refuse each task that was replaced."""
+    """Reject an already requeued dependent or, with ``failed_only``, any task with a viable replacement."""
     newest = state.effective_task(old.id) if old.after or failed_only else None
     if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
         return None
@@ -416,7 +414,7 @@ def _resubmitted_error(old_id: int, new_id: int) -> Rejection:
 
 
 def _validate_inputs(state: State, specs: Sequence[TaskSpec], extra_bytes: int = 0) -> Rejection | None:
-    """Return why ended tasks cannot run again with the same inputs, or None. See ``validate_queue_bytes``."""
+    """Check that the original inputs are still available, and that the retries fit within the queue's limits."""
     if any(spec.payload_ref is not None and state.blob(spec.payload_ref.digest) is None for spec in specs):
         return Rejection(
             "blob_not_found",
@@ -471,7 +469,7 @@ def _create_array(request: _Request, large: LargeArray) -> Accepted:
     job_id = add_array(ctx, request.command.request_id, spec, large.array, large.after)
     if spec.paused:
         request.paused.add(f"j{job_id}")
-        if state.format >= 7:  # so that resuming the job also resumes its uncreated tasks
+        if state.format >= 7:  # so that resuming the job also resumes its unmaterialized tasks
             set_paused(ctx, SetPaused(True, job_id=job_id))
     new_ids = state.jobs[job_id].task_ids
     return _accept(request, new_ids, job_id, _replace_all(request, state.jobs[large.job_id], new_ids))
@@ -494,7 +492,7 @@ def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: S
 
 
 def _share_limit(ctx: ApplyContext, job: Job) -> None:
-    """Put the unfinished tasks of a job under the named limit of its retries, which ``max_running`` does not count."""
+    """Put a job's unfinished tasks under its retries' named limit, because ``max_running`` ignores retries."""
     state = ctx.state
     if (
         job.finished_at_ms
@@ -524,7 +522,7 @@ def _replace_all(request: _Request, job: Job | None, new_ids: range) -> list[int
 
 
 def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
-    """Let a new task count in place of an old one, unless another retry does. Return the tasks that may come back."""
+    """Make a new task replace an old one, unless a viable retry already does. Return the dependents to requeue."""
     state = request.ctx.state
     old = state.effective_task(old_id)
     if old is None or old.state not in _UNSUCCESSFUL:
@@ -554,7 +552,7 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
 
 
 def _inherit_pause(request: _Request, new_ids: range, job_id: int | None) -> None:
-    """Pass the pause of a job on to the retries of its tasks that have succeeded. They do not count in that job."""
+    """Propagate a job's pause to retries of its successful tasks, which do not count in that job."""
     state, command = request.ctx.state, request.command
     old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
     if old is not None and old.paused and not all(state.tasks[id_].spec.paused for id_ in new_ids):
@@ -563,9 +561,9 @@ def _inherit_pause(request: _Request, new_ids: range, job_id: int | None) -> Non
 
 
 def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
-    """Requeue those of these tasks whose dependencies can be met now, then the tasks that depend on them, and so on.
+    """Transitively requeue cancelled dependents whose dependencies have become satisfiable.
 
-    Lower ids come first. So a task usually finds the replacements of all its dependencies when it is first checked.
+    Tasks are visited in id order, so a task's dependencies have usually been replaced by its first visit.
     """
     ctx, state = request.ctx, request.ctx.state
     heap, edges = sorted(task_ids), 0
@@ -587,18 +585,18 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
         new = _resolve_dependent(request, old)
         if isinstance(new, Rejection):
             request.skipped[task_id] = new
-            # If a retry of its dependency fails, too, the next retry must find this task.
+            # Redirect the edges anyway, so that the next retry finds this task if the replacement fails too.
             state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
             continue
         request.skipped.pop(task_id, None)
-        # The new task gets no job, so that the name of the old job still means all of its tasks.
+        # Create no job, so that the job name still resolves to the complete original.
         add_resolved(ctx, request.command.request_id, (new,), None)
         for dependent in _replace(request, task_id, state.next_task_id - 1):
             heappush(heap, dependent)
 
 
 def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Rejection:
-    """Return the new task for one that was cancelled because of a dependency, or why there is none."""
+    """Validate and resolve the replacement for a cancelled dependent."""
     state = request.ctx.state
     job = state.jobs.get(old.job_id or 0)
     if job is not None and job.stopping:

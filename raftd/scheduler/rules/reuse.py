@@ -1,8 +1,7 @@
-"""Jobs that continue earlier work: ``--resume`` and ``retry --failed`` create only the missing tasks of an array.
+"""Task reuse: ``--resume`` and ``retry --failed`` create only an array's missing tasks.
 
-The new job *reuses* the other tasks. For its progress and for the tasks that depend on it, they
-are part of it, in the same way as retries are (``retries``). Otherwise, a film that is made from the frames of a
-resumed animation would have only the frames that were missing.
+The new job *reuses* the rest. Like retries (see ``retries``), reused tasks count towards its progress and are visible
+to its dependents. Otherwise, a video encoded from a resumed render would contain only the newly rendered frames.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from raftd.scheduler.state.replies import Rejection
 
 
 def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | None:
-    """Return why a new array of this owner cannot reuse the tasks that it names, or None."""
+    """Check that ``owner`` may reuse the tasks listed in a new array."""
     if len(array.reused) > MAX_REUSED:
         message = f"the array would reuse {len(array.reused)} earlier tasks, the limit is {MAX_REUSED}"
         return Rejection("rejected", message, "try again when these tasks have ended")
@@ -26,7 +25,7 @@ def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | N
     seen = set(array.further_indexes) if array.reused else set()
     for ref in array.reused:
         task = state.tasks.get(ref.task_id)
-        # With the tasks of another owner, `--in` would give away their files.
+        # Reusing another owner's tasks would leak their files through ``--in``.
         if (
             task is None
             or task.spec.owner != owner
@@ -39,7 +38,7 @@ def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | N
                 f"t{ref.task_id} cannot be reused: it was deleted or retried, is named twice, or is not yours"
             )
             return Rejection("rejected", message, "run the command again")
-        if task.spec.cron:  # the job would wait for it for ever
+        if task.spec.cron:  # the job would wait for it forever
             return Rejection(
                 "invalid_request", f"t{task.id} cannot be reused: it is a schedule", "another --name"
             )
@@ -50,7 +49,7 @@ def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | N
 
 
 def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
-    """Let earlier tasks, or the retries that have replaced them, count as the rest of a new job."""
+    """Count earlier tasks, or their replacements, as part of a new job."""
     retrying = repaired = cancelled = 0
     newest = []
     for ref in reused:
@@ -75,6 +74,6 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
 
 
 def array_tasks(state: State, job: Job) -> list[ReusedTask]:
-    """Return the tasks of an array and those that it reuses. Do not call this for a large array."""
+    """Return an array's own and reused tasks. Must not be called for a large array."""
     indexes = {task.id: task.array_index for task in state.tasks.summaries(job.task_ids)}
     return [*(ReusedTask(task_id, indexes.get(task_id)) for task_id in job.task_ids), *job.reused]

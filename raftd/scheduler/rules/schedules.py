@@ -1,7 +1,7 @@
-"""Schedules: tasks that never start. The command Fire copies one into a task that does, which is called a run.
+"""Schedules (cron jobs). A schedule is a template task that never starts; Fire instantiates it as a *run*.
 
-Only the leader reads a clock and a calendar (``raftd.leader.due_schedules``). The rules here compare the dates in its
-commands with those in the state, so that no date gets two runs, whatever the clocks of the leaders show.
+Only the leader reads the wall clock and evaluates cron expressions (``raftd.leader.due_schedules``). These rules check
+the dates it proposes against the state, so that no date runs twice, regardless of clock skew between leaders.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
 
 MAX_SCHEDULES = 1_000
-"""The leader looks at each of them several times a second."""
+"""The leader scans every schedule several times per second."""
 
 MAX_COALESCED = 1_000
-"""The leader counts at most this many missed times, because each one takes time."""
+"""The leader stops counting missed runs here, because each takes time to compute."""
 
 MAX_CLOCK_SKEW_MS = 3 * 3_600_000
-"""If the last date is further ahead of the leader's clock than this, a clock is or was wrong. The schedule then goes on
-from now. Otherwise, one leader whose clock is a year ahead would stop it for a year."""
+"""If a schedule's last date is further ahead of the leader's clock than this, some clock is or was wrong, and the
+schedule is reset to the present. Otherwise, one leader whose clock is a year fast would suspend it for a year."""
 
 _MAX_USED_DATES = 10
 
 
 def validate_schedule(state: State, command: Submit) -> Rejection | None:
-    """Return why the ``cron`` or the ``zone`` of a submission is refused, or None."""
+    """Check a submission's schedule options, name uniqueness and the schedule quotas."""
     spec = command.spec
     if bool(spec.cron) != (command.schedule is not None) or (spec.zone and not spec.cron):
         return Rejection("invalid_request", "--zone is only for schedules", "add --cron '30 2 * * *'")
@@ -79,17 +79,17 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
 
 
 def find_schedule(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
-    """Return the schedule that has the owner and the name of this spec, or None."""
+    """Return the schedule with the same owner and name as ``spec``, if any."""
     schedules = state.schedules_by_owner(spec.owner) if spec.name else []
     return next((pair for pair in schedules if pair[0].spec.name == spec.name), None)
 
 
 def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedule) -> None:
-    """Create a schedule. If its owner has one with this name, end that one, and take over its last run and pause."""
+    """Create a schedule. If its owner has one of that name, cancel it and inherit its last run and paused state."""
     ctx.by = f"{new.submitted_by} on {new.submitted_on}".removesuffix(" on ")
     if existing := find_schedule(ctx.state, spec):
         task, old = existing
-        # With the same times, keep the dates. Otherwise, a time that is due now would get no run.
+        # Keep the dates if the timing is unchanged, so that a run that is due now is not skipped.
         dates = old if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else new
         new = replace(
             old,
@@ -100,7 +100,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
             submitted_on=new.submitted_on,
         )
         spec = replace(spec, paused=task.spec.paused)
-    else:  # only the rules set these fields
+    else:  # never trust submitted values for these fields
         new = replace(new, last_run=None, last_run_state="", last_run_by_hand=False)
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
@@ -111,7 +111,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
 
 
 def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:
-    """Return why a schedule cannot get a run outside of its times, or None."""
+    """Check that a schedule can be triggered manually."""
     if task.state.terminal or _is_unauthorized(ctx, schedule):
         return Rejection("rejected", f"the schedule t{task.id} has ended", "submit it again")
     if has_active_run(ctx.state, schedule):
@@ -122,7 +122,7 @@ def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejec
 
 
 def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
-    """Create a run of a schedule, also of a paused one, and return its id. No date of the schedule changes."""
+    """Trigger a schedule manually, even if paused, and return the run's id. The schedule's dates are unchanged."""
     date_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
     return _add_run(
         ctx, task, replace(schedule, last_run_by_hand=True), request_id, date_ms, "because of a retry"
@@ -145,15 +145,15 @@ def _is_unauthorized(ctx: ApplyContext, schedule: Schedule) -> bool:
 
 
 def has_active_run(state: State, schedule: Schedule) -> bool:
-    """Return whether the last run has not ended."""
+    """Return whether the schedule's latest run is unfinished."""
     run = state.tasks.get(schedule.last_run or 0)
     return run is not None and not run.state.terminal
 
 
 def fire(ctx: ApplyContext, command: Fire) -> Reply:
-    """Move a schedule to another date, and create the run for this date.
+    """Advance a schedule to a new date and create that date's run.
 
-    The run is created even if the queue is full: the schedule was accepted, and has only one run at a time.
+    The run bypasses the queue limit: the schedule was already admitted, and has at most one run at a time.
     """
     task = ctx.state.tasks.get(command.task_id)
     if task is None or task.schedule is None or task.state is not TaskState.SCHEDULED:
@@ -179,7 +179,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         if command.merged:
             why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
         new = replace(new, run_date_ms=command.date_ms, last_run_by_hand=False)
-        # With the request id of the schedule, deleting a run would let the cluster forget that id.
+        # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=date)
         _add_run(ctx, task, new, request_id, command.date_ms, why)
     return Affected(1, TaskState.SCHEDULED)

@@ -1,4 +1,4 @@
-"""The commands for settings of the cluster, and for the format that it uses."""
+"""SetSettings and UseFormat: replicated cluster settings and the state format version."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _DAY_MS = 24 * 3_600_000
 
 @dataclass(frozen=True, slots=True)
 class SettingRange:
-    """The range of a setting, both ends included.
+    """A setting's inclusive range.
 
     Attributes:
-        only_up: why the setting can be raised but not lowered; empty if it can be lowered.
-        only_down: why the setting can be lowered but not raised; empty if it can be raised.
+        only_up: if not empty, why the setting cannot be lowered.
+        only_down: if not empty, why the setting cannot be raised.
     """
 
     minimum: int
@@ -34,12 +34,12 @@ class SettingRange:
 
 SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
     {
-        # A larger payload must be stored as a blob before the submission.
+        # Larger payloads must be uploaded as blobs before submission.
         "max_payload_bytes": SettingRange(0, 256 * 1024),
         "max_args_bytes": SettingRange(1_024, 1024 * 1024),
         "max_queue": SettingRange(1, 10_000_000),
         "max_array": SettingRange(1, 20_000),
-        # The lowest value is the default: some kinds of tasks rely on it, because their results must be in the record.
+        # The minimum is the default: some task kinds rely on their results being stored inline.
         "max_inline_result_bytes": SettingRange(4_096, 64 * 1024),
         "request_retention_ms": SettingRange(
             60_000,
@@ -48,10 +48,10 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         ),
         "tasks_kept": SettingRange(0, 10_000_000),
         "tasks_kept_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
-        # At least two: the current attempt, and the last one that has ended.
+        # At least the current attempt and the last finished one.
         "max_attempts_kept": SettingRange(2, 1_000),
         "crash_limit": SettingRange(1, 1_000),
-        # A new value takes effect when the next leader begins to lead and its executors have connected to it.
+        # A new value takes effect under the next leader, as executors attach to it.
         "lease_ms": SettingRange(
             300,
             600_000,
@@ -62,7 +62,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "max_dependencies": SettingRange(0, 10_000),
         "max_graph": SettingRange(1, 20_000),
         "reserve_depth": SettingRange(0, 1_024),
-        # A client first stores an input, and then submits the task that reads it. The input must be kept in between.
+        # An input must survive between its upload and the submission that references it.
         "blob_retention_ms": SettingRange(60_000, 10 * 365 * _DAY_MS),
         "client_timeout_ms": SettingRange(1_000, 365 * _DAY_MS),
         "max_queue_bytes": SettingRange(1, 1 << 50),
@@ -73,10 +73,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
 
 
 def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
-    """Change all of the given settings or none.
-
-    Tasks that were already accepted stay, even if they exceed the new limits.
-    """
+    """Change settings atomically. Tasks already admitted are kept, even if they exceed the new limits."""
     state = ctx.state
     old = state.settings
     values: dict[str, Any] = {}
@@ -96,7 +93,7 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
 
 
 def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
-    """Use a newer format from now on. Idempotent."""
+    """Upgrade the state format; never downgrade it. Idempotent."""
     ctx.state.format = max(ctx.state.format, command.format)
     return SettingsUpdated()
 

@@ -1,11 +1,11 @@
-"""The replicated state machine: it applies committed log entries to the state and returns replies and effects.
+"""The replicated state machine: applies committed log entries and returns their replies and effects.
 
-``apply`` always succeeds. A command that cannot be carried out is answered with a refusal, never with an exception,
-because an exception would stop every node at the same entry for ever.
+``apply`` is total. An invalid command yields a rejection, never an exception, which would permanently halt every
+replica at the same entry.
 
-``apply`` is also deterministic. It depends only on the state and the entry: not on a clock, random numbers, the order
-of a set or floating-point arithmetic. Nor does it depend on whether two equal records are one object (``id``, ``is``):
-they often are in a node that has applied the log, but not in one that has read a snapshot.
+``apply`` is also deterministic. It depends only on the state and the entry, not on clocks, random numbers, set
+iteration order or floating-point arithmetic. Nor may it depend on object identity (``id``, ``is``): equal records are
+often shared on a node that replayed the log, but not on one that loaded a snapshot.
 """
 
 from __future__ import annotations
@@ -143,15 +143,14 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
 
 
 _ATTEMPT_COMMANDS = frozenset((Occupy, OccupyNew, Vacate))
-"""Commands that read and change only tasks and slots. They do not read the records of nodes and jobs, so ``_flush``
-need not update these records before them."""
+"""Commands that touch only tasks and slots. They need no ``_flush`` of node and job records before them."""
 
 
 def _flush(ctx: ApplyContext) -> None:
-    """Update the records of nodes and jobs, and the tasks that depend on ended tasks.
+    """Flush buffered node and job changes and propagate finished tasks, until nothing changes.
 
-    One entry can start and end hundreds of attempts of one job. So the record of the job is replaced once for all of
-    them, and not after each command.
+    One entry can start and end hundreds of a job's attempts. Buffering rewrites the job record once rather than after
+    every command.
     """
     while ctx.has_changes:
         flush_slots(ctx)
@@ -164,22 +163,22 @@ def _flush(ctx: ApplyContext) -> None:
 
 
 class OutOfOrder(AssertionError):
-    """An entry was applied twice or skipped, so the state is not valid any more."""
+    """An entry was applied twice or skipped; the state can no longer be trusted."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyResult:
-    """The result of an entry: one reply for each command, and the effects, both in order."""
+    """The result of applying an entry: one reply per command, and the effects, both in order."""
 
     replies: tuple[Reply, ...]
     effects: tuple[Effect, ...]
 
 
 class StateMachine:
-    """Applies log entries to a state, each once, in the order of their indexes.
+    """Applies log entries to a state exactly once, in index order.
 
     Args:
-        state: the state to start from, for example from a snapshot; None for the empty state before entry 1.
+        state: the initial state, such as a loaded snapshot. Defaults to the empty state before entry 1.
     """
 
     __slots__ = ("state",)
@@ -193,7 +192,7 @@ class StateMachine:
         return self.state.applied_index
 
     def apply(self, index: int, batch: Batch) -> ApplyResult:
-        """Apply an entry with commands."""
+        """Apply a batch of commands."""
         self._advance(index)
         state, header = self.state, batch.header
         time_ms = min(header.cluster_time_ms, MAX_TIME_MS)
@@ -208,21 +207,18 @@ class StateMachine:
                 _flush(ctx)
             ctx.by = getattr(command, "by", "")
             replies.append(_RULES[kind](ctx, command))
-            ctx.by = ""  # what ``_flush`` changes is only a consequence
+            ctx.by = ""  # do not attribute the side effects in ``_flush`` to the user
         _flush(ctx)
         enforce_retention(state, len(batch.commands), ctx.created_count)
         return ApplyResult(tuple(replies), tuple(ctx.effects))
 
     def apply_noop(self, index: int) -> ApplyResult:
-        """Apply an entry without effect on the state.
-
-        This is the first entry of a leader's term, or one that replaces a membership change that could not be made.
-        """
+        """Apply a no-op entry: the first of a leader's term, or the substitute for a rejected membership change."""
         self._advance(index)
         return ApplyResult((), ())
 
     def apply_genesis(self, index: int, genesis: Genesis) -> ApplyResult:
-        """Apply the first entry of the cluster, which contains its id and its first members."""
+        """Apply the bootstrap entry, which contains the cluster id and the initial members."""
         self._advance(index)
         self.state.genesis = genesis
         ctx = ApplyContext(self.state, index, 0)
@@ -230,7 +226,7 @@ class StateMachine:
         return ApplyResult((), tuple(ctx.effects))
 
     def apply_restore(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
-        """Turn the state in a backup into the first state of a new cluster (``first_state.reset_cluster``)."""
+        """Turn a restored backup into a new cluster's initial state (``restore.reset_cluster``)."""
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
         reset_cluster(ctx, genesis, stored_blobs)
@@ -244,11 +240,11 @@ class StateMachine:
         learners: frozenset[int],
         outgoing: frozenset[int],
     ) -> ApplyResult:
-        """Apply a change of the membership.
+        """Apply a membership change.
 
         Args:
-            changes: the changes in the entry; empty if the entry only leaves the joint configuration.
-            voters, learners, outgoing: store ids of the configuration after the entry.
+            changes: the entry's changes; empty if it only leaves the joint configuration.
+            voters, learners, outgoing: the store ids in the resulting configuration.
         """
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)

@@ -1,4 +1,4 @@
-"""Submit and SubmitGraph: accept a whole request, or refuse all of it."""
+"""Submit and SubmitGraph. Each request is accepted or rejected atomically."""
 
 from __future__ import annotations
 
@@ -66,28 +66,28 @@ _NOT_MERGEABLE = Rejection("invalid_request", "these submissions must be checked
 
 
 def submit(ctx: ApplyContext, command: Submit) -> Reply:
-    """Create one task or one array of tasks, or one task for each of several merged submissions.
+    """Create a task, a job array, or one task per merged submission.
 
-    Refuse a request if its id was used for another request or is too old, or if a limit is exceeded. Repeat the first
-    answer if the request is known.
+    A duplicate request receives its original reply. A request is rejected if its id is conflicting or expired, or if it
+    exceeds a limit.
     """
     replies = _submit_all(ctx, command)
     return Merged(tuple(replies)) if command.variants else replies[0]
 
 
 def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection]:
-    # The leader does not check the content of a request whose id it knows. So do not look at it here, either.
+    # The leader skips validation for known request ids, so deduplicate before looking at the content.
     if not command.variants and (cached := deduplicate(ctx, command)) is not None:
         return [cached]
     specs = expand_specs(command)
     resolution = _resolve_submit(ctx, command, specs)
     if command.variants and (not isinstance(resolution, Resolution) or resolution.cancel_reason):
-        return [reply for item in split(command) for reply in _submit_all(ctx, item)]  # some of them may fit
+        return [reply for item in split(command) for reply in _submit_all(ctx, item)]  # some may still fit
     if isinstance(resolution, Rejection):
         return [resolution]
     if command.array is not None:
         return [_create_array(ctx, command, command.array, resolution)]
-    assert isinstance(resolution, Resolution)  # only arrays have partners
+    assert isinstance(resolution, Resolution)  # only arrays are resolved pairwise
     replies: list[Accepted | Rejection] = []
     new: list[tuple[TaskSpec, str]] = []
     for request, spec in zip(command.requests, specs, strict=True):
@@ -104,7 +104,7 @@ def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection
 def _create_tasks(
     ctx: ApplyContext, command: Submit, new: Sequence[tuple[TaskSpec, str]], resolution: Resolution
 ) -> None:
-    """Create tasks with these specs and request ids. All of them need the same blobs."""
+    """Create one task per (spec, request id) pair. All must reference the same blobs."""
     state, (spec, request_id) = ctx.state, new[0]
     _record_payload(state, spec, command.payload_holders)
     if command.schedule is not None:
@@ -136,7 +136,7 @@ def _create_array(
 
 
 def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> None:
-    """If the payload is a blob, record which nodes have it."""
+    """Record the payload's replica holders, if it is a blob."""
     if spec.payload_ref is not None:
         record_holders(state, spec.payload_ref, holders, is_payload=True)
 
@@ -144,7 +144,7 @@ def _record_payload(state: State, spec: TaskSpec, holders: tuple[str, ...]) -> N
 def _resolve_submit(
     ctx: ApplyContext, command: Submit, specs: Sequence[TaskSpec]
 ) -> Resolution | list[ResolvedTask] | Rejection:
-    """Return the dependencies of the new tasks, or why not all submissions of a command can be accepted."""
+    """Validate a command and resolve its dependencies. One invalid submission rejects a whole merged command."""
     rejection = _validate_submit(ctx.state, command, specs)
     if rejection is not None:
         return rejection
@@ -194,11 +194,11 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
 
 
 _MAX_CYCLE_SHOWN = 8
-"""If a graph is refused because of a cycle, the error lists at most this many tasks of the cycle."""
+"""Maximum number of tasks listed in a cycle error."""
 
 
 def submit_graph(ctx: ApplyContext, command: SubmitGraph) -> Reply:
-    """Create the tasks of a graph as one job, under the same conditions as ``submit``. Refuse a graph with a cycle."""
+    """Create a task graph as one job. It must be acyclic and pass the same checks as in ``submit``."""
     result = deduplicate(ctx, command)
     if result is not None:
         return result
@@ -210,12 +210,12 @@ def submit_graph(ctx: ApplyContext, command: SubmitGraph) -> Reply:
 
 
 def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
-    """Return the positions of a cycle, or an empty tuple if there is none.
+    """Return the positions that form a cycle, or an empty tuple if the graph is acyclic.
 
-    Each position depends on the next one, and the last one on the first.
+    Each returned position depends on the next, and the last on the first.
 
     Args:
-        edges: for each position, the positions that it depends on.
+        edges: for each position, the positions it depends on.
     """
     in_degree = [len(upstreams) for upstreams in edges]
     dependents: list[list[int]] = [[] for _ in edges]
@@ -231,8 +231,8 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
     current = next((position for position, count in enumerate(in_degree) if count), None)
     if current is None:
         return ()
-    # Each remaining position depends on another remaining one, so following these dependencies leads back to a position
-    # that was seen before.
+    # Every position left over by the topological sort depends on another such position, so following those edges must
+    # eventually revisit one.
     seen: dict[int, int] = {}
     path: list[int] = []
     while current not in seen:
@@ -243,7 +243,7 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
 
 
 def _resolve_graph(ctx: ApplyContext, command: SubmitGraph) -> list[Resolution] | Rejection:
-    """Return the dependencies of each new task, or why the graph is refused."""
+    """Validate a graph and resolve each task's external dependencies."""
     return _validate_graph(ctx.state, command) or _resolve_external(ctx.state, command.tasks)
 
 
@@ -315,7 +315,7 @@ def _with_position(position: int, rejection: Rejection) -> Rejection:
 
 
 def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resolution] | Rejection:
-    """Check the dependencies of each task on tasks and jobs outside of the graph (``resolve_dependencies``)."""
+    """Resolve each task's dependencies on tasks and jobs outside the graph."""
     resolutions: list[Resolution] = []
     file_cache: dict[tuple[bool, int], UpstreamFiles] = {}
     for position, task in enumerate(tasks):
@@ -333,7 +333,7 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
         ctx, command.tasks[0].spec.owner, command.name, "", command.max_failures, first_task_id, count
     )
     state.next_task_id = first_task_id + count
-    # Tasks with equal specs or dependencies share one object.
+    # Intern specs and dependency tuples, so that equal ones share memory.
     added = []
     for offset, (task, resolution) in enumerate(zip(command.tasks, resolutions, strict=True)):
         _record_payload(state, task.spec, command.payload_holders)
@@ -373,7 +373,7 @@ def _task_label(tasks: Sequence[GraphTask], position: int) -> str:
 
 
 def accepts_all(state: State, command: Submit) -> bool:
-    """Return whether it is certain that none of the submissions in a command would be refused now."""
+    """Return whether every submission in a command would be accepted now. May return a false negative."""
     ctx = ApplyContext(state, state.applied_index, 0)
     replies = [deduplicate(ctx, request) for request in command.requests]
     resolution = _resolve_submit(ctx, command, expand_specs(command))
@@ -381,9 +381,10 @@ def accepts_all(state: State, command: Submit) -> bool:
 
 
 def validate_request(state: State, command: Submit | SubmitGraph | Retry) -> Rejection | None:
-    """Return why this request would be refused now; None if it would be accepted, or if its id is known.
+    """Dry-run a request, so that the leader can reject it without writing to the log.
 
-    So the leader need not write a refused request to the log.
+    Returns:
+        The rejection, or None if the request would be accepted or is a duplicate.
     """
     ctx = ApplyContext(state, state.applied_index, 0)
     result = deduplicate(ctx, command)

@@ -1,7 +1,7 @@
-"""Merged submissions: neighbours that differ only in their arguments or payload are one command in the log.
+"""Submit batching: consecutive submissions that differ only in arguments or payload are merged into one command.
 
-Their common part is then stored and checked once. A merged command has the same result as its submissions one after the
-other: each has its own request id, its own reply and its own task. So the leader may merge in any way.
+Their common fields are then stored and validated once. A merged command is equivalent to applying its submissions in
+sequence, each with its own request id, reply and task, so the leader is free to choose the batch boundaries.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from raftd.scheduler.state.replies import Merged, Reply
 
 
 def can_merge(command: Submit) -> bool:
-    """Return whether a submission creates one task that does not change what the next one is checked against.
+    """Return whether a submission creates a single task that cannot affect how the next one is validated.
 
-    The files of earlier tasks count towards the limits of the queue only after the command.
+    Tasks with upstream inputs do not qualify: their files count against the queue limits only after the command.
     """
     return command.array is None and not command.spec.cron and not command.spec.inputs
 
 
 def merge(commands: Iterable[Command]) -> list[Command]:
-    """Return the commands in the same order, with similar submissions merged. None may be merged already."""
+    """Merge runs of similar submissions, preserving order. The input must contain no merged commands."""
     merged: list[Command] = []
     for _, group in groupby(commands, _merge_key):
         first, *others = group
@@ -38,7 +38,7 @@ def merge(commands: Iterable[Command]) -> list[Command]:
 
 def _merge_key(command: Command) -> object:
     if not isinstance(command, Submit) or not can_merge(command):
-        return object()  # differs from all others
+        return object()  # never equal to another key
     spec = replace(command.spec, args=(), payload=b"", payload_ref=None)
     return replace(command, request_id="", digest=b"", created_ms=0, spec=spec)
 
@@ -60,7 +60,7 @@ def expand_specs(command: Submit) -> list[TaskSpec]:
 
 
 def split(command: Submit) -> list[Submit]:
-    """Return each submission in a command as a command of its own."""
+    """Split a merged command into its individual submissions."""
     first = replace(command, variants=())
     return [
         replace(first, request_id=req.request_id, digest=req.digest, created_ms=req.created_ms, spec=spec)
@@ -69,10 +69,10 @@ def split(command: Submit) -> list[Submit]:
 
 
 def submission_count(command: Command) -> int:
-    """Return how many commands were merged into this one; 1 if it is not merged."""
+    """Return the number of commands merged into this one; 1 if it is not merged."""
     return 1 + len(command.variants) if isinstance(command, Submit) else 1
 
 
 def split_replies(replies: Iterable[Reply]) -> list[Reply]:
-    """Return one reply for each command that was passed to ``merge``."""
+    """Flatten merged replies into one reply per command originally passed to ``merge``."""
     return [item for reply in replies for item in (reply.replies if isinstance(reply, Merged) else (reply,))]

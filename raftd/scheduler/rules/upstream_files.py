@@ -1,17 +1,16 @@
-"""Files from one task to the next: which files of earlier tasks a new task gets.
+"""File dependencies: passing upstream tasks' output files to downstream tasks.
 
-``TaskSpec.inputs`` names them::
+``TaskSpec.inputs`` selects the files::
 
-    t17:model.bin    the file model.bin that t17 has returned
-    j3:*.csv         all files that match this pattern, of all tasks of j3
-    j3:7/out.csv     the file out.csv of the task of j3 that has the index 7
-    t17              all files that t17 has returned
-    #0:model.bin     in a graph: the file of its first task. It becomes t17:model.bin when the graph is accepted
+    t17:model.bin    the output file model.bin of t17
+    j3:*.csv         all matching output files of all tasks in j3
+    j3:7/out.csv     out.csv from the task with array index 7 in j3
+    t17              all output files of t17
+    #0:model.bin     within a graph, a file from its first task; rewritten to t17:model.bin on submission
 
-A task depends on the tasks and jobs in its ``inputs``, and they must succeed. As soon as one of them has ended, the
-later task gets references to the files (``TaskSpec.received``). These keep the blobs, so the record of the earlier task
-can be deleted before the later task starts. The bytes stay on the nodes that have them, until the node that runs the
-later task fetches them.
+A task implicitly depends on the success of every source in its ``inputs``. When a source finishes, the task receives
+references to its files (``TaskSpec.received``). These pin the blobs, so the source's record can be evicted before the
+task starts. No data moves until the node that runs the task fetches it.
 """
 
 from __future__ import annotations
@@ -44,43 +43,42 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 
 MAX_RECEIVED = 10_000
-"""A single task can get this many files of earlier tasks. The tasks of an array can get ``MAX_FILES`` each, because an
-array can have many tasks."""
+"""Maximum number of upstream files for a single task. Array tasks, being numerous, are limited to ``MAX_FILES``."""
 
 MAX_RECEIVED_BYTES = 4 * 1024 * 1024
-"""The maximum size of the list of these files. It must fit into one message to the node that runs the task."""
+"""Maximum encoded size of a task's upstream file list, which must fit in one message to its executor."""
 
 MAX_TASKS = 20_000
-"""Files can be taken from jobs with up to this many tasks.
+"""Maximum number of tasks in a source job.
 
-When a job ends, the same log entry reads the records of all its tasks. While a node applies an entry, it does nothing
-else. ``MAX_SOURCE_FILES`` and ``MAX_COMPARISONS`` have the same reason.
+The entry that finishes a job reads all its task records, and applying an entry blocks the node. ``MAX_SOURCE_FILES``
+and ``MAX_COMPARISONS`` exist for the same reason.
 """
 
 MAX_SOURCE_FILES = 100_000
-"""Files can be taken from jobs that have returned up to this many."""
+"""Maximum number of output files in a source job."""
 
 MAX_COMPARISONS = 1_000_000
-"""How often the names of files are compared with patterns. In an array, each task can have its own patterns."""
+"""Maximum number of glob comparisons. Each task in an array can have its own patterns."""
 
 MAX_PATTERN_CHARS = 1_024
 MAX_SEARCHED_CHARS = 2_000_000
-"""The length of one pattern, and that of all patterns that are looked up at once. Each must be compiled."""
+"""Maximum length of one pattern, and of all patterns resolved together. Each has to be compiled."""
 
 MAX_FAN_OUT = 500_000
-"""The tasks that wait for a task or job get up to this many of its files in total. Equal tasks that get the same files
-share one list, which counts once."""
+"""Maximum number of files passed from one source to all its dependents. Identical tasks with identical inputs share one
+list, which counts once."""
 
 MAX_REFERENCES = 5_000_000
-"""The same limit if a shared list counts for each task. A node counts the users of each blob, which takes time."""
+"""Like ``MAX_FAN_OUT``, but counting a shared list once per task. Bounds the cost of blob reference counting."""
 
 _INPUT = re.compile(r"([tj])(\d{1,18})(?::(.+))?", re.ASCII | re.DOTALL)
-_WIDE_RANGE = re.compile(r"-[^\0-\u07ff]")  # in brackets, it can take milliseconds to compile
+_WIDE_RANGE = re.compile(r"-[^\0-\u07ff]")  # such a character range can take milliseconds to compile
 _GRAPH_INPUT = re.compile(r"#(\d{1,9})((?::.+)?)", re.ASCII | re.DOTALL)
 
 
 def parse_input(text: str) -> tuple[Dependency, str] | None:
-    """Split ``t17:model.bin`` into the task or job and the pattern. Return None if the text has another form."""
+    """Parse ``t17:model.bin`` into its source and pattern. Return None if it is malformed."""
     match = _INPUT.fullmatch(text)
     return None if match is None else (Dependency(int(match[2]), match[1] == "j"), match[3] or "*")
 
@@ -88,9 +86,9 @@ def parse_input(text: str) -> tuple[Dependency, str] | None:
 def validate_inputs(
     spec: TaskSpec, settings: Settings, count: int = 1, *, in_graph: bool = False
 ) -> Rejection | None:
-    """Return why this many tasks cannot have the ``inputs`` of a spec, or None."""
+    """Check the number and syntax of a spec's ``inputs``, for a submission of ``count`` tasks."""
     if spec.inputs and count > settings.max_array:
-        # In a larger array, some tasks would get their records only after those of the earlier tasks were deleted.
+        # Lazily materialized tasks might be created after their sources have been evicted.
         return Rejection(
             "invalid_request",
             f"the array has {count} tasks; with files of earlier tasks, the limit is {settings.max_array}",
@@ -111,15 +109,15 @@ def validate_inputs(
 
 
 def _can_return_files(spec: TaskSpec) -> bool:
-    """Return whether a task with this spec may return files.
+    """Return whether a task can produce output files.
 
-    If not, refuse the later task now, and not after the earlier one has run for hours.
+    If it cannot, its consumer is rejected at submission rather than failing hours later.
     """
     return spec.kind != "shell" or bool(spec.outputs)
 
 
 def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejection | None:
-    """Return why a task cannot get files of the other tasks of its graph, or None. The positions must be valid."""
+    """Check that a task's sources within its graph can produce files. Their positions must already be valid."""
     for text in spec.inputs:
         match = _GRAPH_INPUT.fullmatch(text)
         if match and not _can_return_files(tasks[int(match[1])].spec):
@@ -132,7 +130,7 @@ def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Reject
 
 
 def validate_source(state: State, source: Task | Job) -> Rejection | None:
-    """Return why no files can be taken from this task or job, or None."""
+    """Check that a task or job can serve as an input source."""
     first = source if isinstance(source, Task) else state.tasks.get(source.first_task_id)
     is_graph = isinstance(source, Job) and not source.kind
     if first is not None and not _can_return_files(first.spec) and not is_graph:
@@ -160,20 +158,20 @@ def validate_source(state: State, source: Task | Job) -> Rejection | None:
 
 
 def input_sources(inputs: Collection[str]) -> tuple[Dependency, ...]:
-    """Return the tasks and jobs from which a task gets files, each once."""
+    """Return the distinct tasks and jobs that ``inputs`` refer to."""
     if not inputs:
         return ()
     return tuple(dict.fromkeys(parsed[0] for text in inputs if (parsed := parse_input(text)) is not None))
 
 
 def with_edges(task: GraphTask) -> GraphTask:
-    """Add dependencies on those tasks of the same graph that return inputs of this task, such as ``#0:model.bin``."""
+    """Add the graph edges implied by inputs such as ``#0:model.bin``."""
     edges = [GraphEdge(int(match[1])) for text in task.spec.inputs if (match := _GRAPH_INPUT.fullmatch(text))]
     return replace(task, after=(*task.after, *edges)) if edges else task
 
 
 def with_task_ids(spec: TaskSpec, first_task_id: int) -> TaskSpec:
-    """Replace positions in a graph by task ids: ``#0:model.bin`` becomes ``t17:model.bin`` if the first task is t17."""
+    """Rewrite graph positions as task ids: ``#0:model.bin`` becomes ``t17:model.bin`` if the first task is t17."""
     if not spec.inputs:
         return spec
     inputs = [
@@ -186,7 +184,7 @@ def with_task_ids(spec: TaskSpec, first_task_id: int) -> TaskSpec:
 
 
 def with_sources(spec: TaskSpec, replacements: Mapping[Dependency, int]) -> TaskSpec:
-    """Return a spec that takes its files from the tasks with these ids, in place of these tasks and jobs."""
+    """Return a spec whose input sources are redirected to the task ids in ``replacements``."""
     if not spec.inputs:
         return spec
     inputs = [
@@ -199,10 +197,10 @@ def with_sources(spec: TaskSpec, replacements: Mapping[Dependency, int]) -> Task
 
 
 def input_files(task: Task) -> dict[str, str]:
-    """Return the digests of all files that a task gets, by name: those of its submitter and those of earlier tasks.
+    """Return the digests of a task's input files, both uploaded and upstream, by name.
 
-    If several tasks have returned a file with the same name, each is in a directory that is named after its task. The
-    name is the array index, such as ``7/out.csv``, or the id if there is no index or if it is not unique.
+    Upstream files with colliding names go into one directory per producer. It is named after the array index, as in
+    ``7/out.csv``, or after the task id if the index is missing or ambiguous.
     """
     files = files_for(task.spec.files, task.array_index)
     if not task.spec.received:
@@ -228,21 +226,16 @@ def _in_directory(directory: str, name: str) -> str:
 
 
 def iter_outputs(task: Task) -> Iterator[ReceivedFile]:
-    """Yield the files that a task has returned."""
+    """Yield a task's output files."""
     return (ReceivedFile(name, ref.digest, task.id, task.array_index) for name, ref in task.output_files)
 
 
 class _InputError(Exception):
-    """The reason why a task cannot get its inputs. It is stored, so it must come from ``stored_strings``."""
+    """A task's inputs cannot be resolved. The message is replicated, so it must come from ``stored_strings``."""
 
 
 class UpstreamFiles:
-    """The files that a task, or all tasks of a job, have returned.
-
-    Args:
-        state: the state that contains the records of the tasks.
-        source: the task or job. It must have ended.
-    """
+    """Resolves input patterns against the output files of one finished task or job."""
 
     def __init__(self, state: State, source: Task | Job) -> None:
         self._state = state
@@ -254,16 +247,13 @@ class UpstreamFiles:
         self._fan_out = 0
         self._reference_count = 0
         self._bound_specs: dict[tuple[TaskSpec, tuple[str, ...], int], TaskSpec | str] = {}
-        """The results of ``_add``. Tasks with equal specs share the new spec, because it can be large."""
+        """Memoized results of ``_add``, so that equal tasks share the potentially large bound spec."""
 
     def bind(self, spec: TaskSpec, index: int | None, values: Sequence[Value]) -> TaskSpec | str:
-        """Return the spec of a later task with the files that it gets from this source.
-
-        If this is not possible, for example because there is no such file, return the reason.
+        """Return a downstream task's spec with the matching files added, or an error message, as when none match.
 
         Args:
-            spec: the spec of the later task.
-            index, values: its index and values in its array, for the names of the files.
+            index, values: the task's array index and parameter values, for expanding placeholders in patterns.
         """
         inputs = [parsed for parsed in map(parse_input, spec.inputs) if parsed is not None]
         patterns = [pattern for source, pattern in inputs if source == self._key]
@@ -302,7 +292,7 @@ class UpstreamFiles:
 
     @cached_property
     def _files(self) -> list[ReceivedFile]:
-        """All files, but not more than ``MAX_SOURCE_FILES`` and one."""
+        """The source's files, truncated to ``MAX_SOURCE_FILES + 1`` so that overflow is detectable."""
         return list(islice(self._iter_files(), MAX_SOURCE_FILES + 1))
 
     def _iter_files(self) -> Iterator[ReceivedFile]:
@@ -326,7 +316,7 @@ class UpstreamFiles:
 
     @cached_property
     def _by_name(self) -> dict[str, list[ReceivedFile]]:
-        """The files by name. The names of directories do not end with ``/`` here."""
+        """The files by name, without the trailing slash on directories."""
         by_name: dict[str, list[ReceivedFile]] = {}
         for file in self._files:
             by_name.setdefault(file.name.removesuffix("/"), []).append(file)
@@ -334,7 +324,7 @@ class UpstreamFiles:
 
     @cached_property
     def _by_index(self) -> dict[str, list[ReceivedFile]]:
-        """The files of an array by names such as ``7/out.csv``, which begin with the index of their task."""
+        """An array's files by index-qualified name, such as ``7/out.csv``."""
         named = [
             replace(file, name=_in_directory(str(file.array_index), file.name))
             for file in self._files
@@ -346,7 +336,7 @@ class UpstreamFiles:
         """Return the files that match a pattern.
 
         Raises:
-            _InputError: there are none, or too many to compare them.
+            _InputError: nothing matches, or a search limit is exceeded.
         """
         if len(self._files) > MAX_SOURCE_FILES:
             raise _InputError(
@@ -358,8 +348,8 @@ class UpstreamFiles:
         pattern = pattern.removesuffix("/")
         matches = self._glob(self._by_name, pattern) or self._glob(self._by_index, pattern)
         if not matches:
-            # The file may be in a directory that was returned as a whole. The directory ``./`` contains all files of a
-            # task that has returned very many.
+            # Fall back to an enclosing directory that was output as a whole. A task with very many output files bundles
+            # them all as ``./``.
             parts = pattern.split("/")
             parents = ["/".join(parts[:count]) or "." for count in reversed(range(len(parts)))]
             for parent in parents:
@@ -371,8 +361,8 @@ class UpstreamFiles:
         return matches
 
     def _glob(self, files: Mapping[str, list[ReceivedFile]], pattern: str) -> list[ReceivedFile]:
-        """Return the file with this name, or those that match the pattern."""
-        if exact := files.get(pattern):  # this may be a name that contains [ or *
+        """Return the files with exactly this name or, failing that, the glob matches."""
+        if exact := files.get(pattern):  # a literal name may contain [ or *
             return exact
         if not any(char in pattern for char in "*?["):
             return []
