@@ -414,7 +414,7 @@ def _plan_placements(
         started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])
         last.pinned = blocked.pinned(_pending_tasks(state, last.pinned), {task.id: task for task in started})
     else:
-        last.pinned = [item.task_id for item in ranking.holds.values() if item.is_partial]
+        last.pinned = [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
     return commands
 
 
