@@ -286,7 +286,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
 
 
 CHECKED_FIELDS: dict[Any, int] = {
-    pb.Job: 23,
+    pb.Job: 24,
     pb.JobRow: 11,
     pb.ExecutingRow: 11,
     pb.StatusResponse: 26,
