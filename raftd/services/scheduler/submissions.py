@@ -213,7 +213,7 @@ class SubmissionHandler(MemberService):
 
         Returns:
             The estimated log size in bytes, the commands for the valid submissions, and each submission's rejection
-                (None if it is valid).
+            (None if it is valid).
         """
         early_replies: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
