@@ -93,7 +93,7 @@ class NetMembers(MemberDirectory):
 
 
 class NetCaller:
-    """Calls the nodes of a ``Net`` (``raftd.transport.peer_client.Caller``)."""
+    """Calls the nodes of a ``Net`` (``raftd.transport.peer_client.PeerClient``)."""
 
     def __init__(self, net: Net, name: str) -> None:
         self._net = net

@@ -410,7 +410,7 @@ class SimulatedNode:
             self.world.trace.count("stopped before all ends were recorded")
         self.machine.supervisor.disconnect(self.pool)
 
-    # Methods of ``raftd.node.protocols.Peers``.
+    # Methods of ``raftd.node.protocols.PeerTransport``.
 
     def send(self, messages: Sequence[Message]) -> None:
         if not self.process.fenced:
@@ -434,7 +434,7 @@ class SimulatedNode:
         except RaftdError as error:
             stream.refuse(error)
 
-    # Methods of ``raftd.executor.config.GrpcAttachTransport``.
+    # Methods of ``raftd.executor.config.AttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
         network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
@@ -446,7 +446,7 @@ class SimulatedNode:
         return network.open_pipe(self, server_id)
 
     async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.Blocking``)."""
+        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.ThreadRunner``)."""
         await sleep(self.machine.random.random() * 0.003)
         if self.process.fenced:
             raise ShuttingDown("this process has ended")

@@ -348,7 +348,7 @@ class AttachPipe:
         self._down = _Inbox[AttachDown]()
         self._last_s = {True: 0.0, False: 0.0}
 
-    # The executor's side of the stream (``raftd.executor.config.GrpcAttachStream``).
+    # The executor's side of the stream (``raftd.executor.config.AttachStream``).
 
     async def send(self, message: AttachUp) -> None:
         if self._down.stopped:
