@@ -140,7 +140,7 @@ class KilledCluster:
         for entry in self.entries[: index - 1]:
             machine.apply(entry.index, decode_batch(entry.data))
         if missing:
-            machine.state.delete_task(machine.state.tasks[missing])
+            machine.state.tasks.remove(missing)
         writer = directory.snapshots.begin(index, 1, Configuration((1, 2, 3)), received=True)
         for piece in encode_snapshot(machine.state.freeze()):
             writer.write(piece)
