@@ -31,9 +31,9 @@ from raftd.slot.frames import (
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, TaskContext
 
-_PROGRESS_EVERY_S = 0.1
+_PROGRESS_INTERVAL_S = 0.1
 
-CLOSED = "the task has closed the descriptors of its slot"
+_FDS_CLOSED = "the task has closed the descriptors of its slot"
 
 
 class AttemptLink:
@@ -64,8 +64,8 @@ class AttemptLink:
         self._interruptible = False
         self._term_pending = False
         self._progress_at, self._done_sent = 0.0, False
-        self._main = get_ident()
-        self._sending = allocate_lock()  # held by other threads than the main one while they send
+        self._main_thread = get_ident()
+        self._send_lock = allocate_lock()  # held by other threads than the main one while they send
         self._blocked_by_task: set[int] = set()  # threads that fork, and had blocked SIGTERM before
         self._blob_requests = 0  # the number of requests for blobs so far
 
@@ -89,7 +89,7 @@ class AttemptLink:
 
     def end(self) -> None:
         """Stop sending the progress of threads that stay. It could land in the middle of a large report."""
-        with self._sending:
+        with self._send_lock:
             self._token = ""
 
     # --- stopping ---------------------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class AttemptLink:
     def poll_stop(self) -> None:
         """Set ``stopped`` if raftd has sent a stop, even if the task has handled, ignored or blocked its SIGTERM."""
         if self.channel.intact:
-            self._receive_rest()
+            self._drain_socket()
             if self.channel.has_frames:
                 self.take_stop()
 
@@ -114,7 +114,9 @@ class AttemptLink:
         reset. A ``Pool`` that ends a worker so early would wait for it forever.
         """
         os.register_at_fork(
-            before=self._block_sigterm, after_in_parent=self._unblock_sigterm, after_in_child=self._in_child
+            before=self._block_sigterm,
+            after_in_parent=self._unblock_sigterm,
+            after_in_child=self._reset_in_child,
         )
 
     def _block_sigterm(self) -> None:
@@ -127,14 +129,14 @@ class AttemptLink:
         else:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-    def _in_child(self) -> None:
+    def _reset_in_child(self) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._unblock_sigterm()
-        # Only the thread ``_main`` reads the socket to raftd. No thread has the id 0, so the child never does.
+        # Only the thread ``_main_thread`` reads the socket to raftd. No thread has the id 0, so the child never does.
         # It sends no progress either, because it cannot know whether the attempt has ended.
-        self._main = 0
+        self._main_thread = 0
 
-    def allow_interrupts(self) -> None:
+    def enable_interrupts(self) -> None:
         """From now on, SIGTERM interrupts this process if there is a stop for the current attempt.
 
         Raises:
@@ -147,8 +149,8 @@ class AttemptLink:
         if self.limit_error:
             raise LimitExceeded(self.limit_error)
 
-    def forbid_interrupts(self) -> None:
-        """From now on, a stop waits for the next call of ``allow_interrupts``."""
+    def disable_interrupts(self) -> None:
+        """From now on, a stop waits for the next call of ``enable_interrupts``."""
         self._interruptible = False
 
     def expect_stop(self) -> None:
@@ -174,12 +176,12 @@ class AttemptLink:
         self._term_pending = True
         while self._term_pending:  # another signal may arrive while this one is handled
             self._term_pending = False
-            self._receive_rest()
+            self._drain_socket()
         self._interruptible = True
         if self.take_stop():
             raise TaskCancelled("the attempt was stopped")
 
-    def _receive_rest(self) -> None:
+    def _drain_socket(self) -> None:
         try:
             while self.channel.receive(socket.MSG_DONTWAIT):
                 continue
@@ -191,22 +193,22 @@ class AttemptLink:
 
         If the task has closed the socket, no stop can arrive. Then SIGTERM counts as a stop.
         """
-        asked = not self.channel.intact
+        should_stop = not self.channel.intact
         while (stop := self.channel.take(StopRequest)) is not None:
-            asked = asked or stop.token == self._token
-        if asked:
+            should_stop = should_stop or stop.token == self._token
+        if should_stop:
             self.stopped = True
             if self._context is not None:
                 self._context.cancelled = True
-        return asked
+        return should_stop
 
     def take_signals(self) -> list[int]:
         """Return the signals for the program of the current attempt that have arrived."""
-        numbers = []
+        signals = []
         while (request := self.channel.take(SignalRequest)) is not None:
             if request.token == self._token:
-                numbers.append(request.number)
-        return numbers
+                signals.append(request.number)
+        return signals
 
     # --- called by the task's context (raftd.tasks.context.Link) ----------------------------------------------------
 
@@ -214,35 +216,37 @@ class AttemptLink:
         """Send progress to raftd, at most every 100 ms. The first message with ``fraction`` 1 is always sent."""
         now = time.monotonic()
         done = fraction >= 1
-        if not self._main or (now - self._progress_at < _PROGRESS_EVERY_S and (self._done_sent or not done)):
+        if not self._main_thread or (
+            now - self._progress_at < _PROGRESS_INTERVAL_S and (self._done_sent or not done)
+        ):
             return
         self._progress_at, self._done_sent = now, done
         # Convert here, so that a value of the wrong type fails in the task, and raftd gets only a number and valid
         # UTF-8.
         frame = ProgressReport(self._token, float(fraction), shorten(message))
-        if get_ident() != self._main:
-            with self._sending:
+        if get_ident() != self._main_thread:
+            with self._send_lock:
                 if self._token:
                     self.channel.send(frame)  # a stop can interrupt only the main thread
             return
         # Do not let a stop interrupt the sending: the exception could leave half a frame on the socket.
-        was, self._interruptible = self._interruptible, False
+        was_interruptible, self._interruptible = self._interruptible, False
         self.channel.send(frame)
-        if was:
-            self.allow_interrupts()
+        if was_interruptible:
+            self.enable_interrupts()
 
     def fetch_blob(self, digest: str) -> Path:
         """Ask raftd for a blob, wait for it, and return its path."""
         self._require_main_thread()
-        answer = self._request_blob(lambda question: FetchBlob(question, digest), f"blob {digest}")
-        return Path(os.fsdecode(answer.path))
+        response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}")
+        return Path(os.fsdecode(response.path))
 
     def store_blob(self, source: bytes | Path) -> str:
         """Ask raftd to store a blob, wait until it is stored, and return its digest."""
         self._require_main_thread()
         if isinstance(source, Path):
             file = bytes(source.absolute())
-            return self._request_blob(lambda question: StoreBlob(question, file), f"blob {source}").digest
+            return self._request_blob(lambda request_id: StoreBlob(request_id, file), f"blob {source}").digest
         path = self.run_dir / f"{self._token}.blob"
         try:
             with self.without_file_limit():
@@ -252,32 +256,32 @@ class AttemptLink:
             path.unlink(missing_ok=True)
 
     def _require_main_thread(self) -> None:
-        if get_ident() != self._main:
+        if get_ident() != self._main_thread:
             raise RuntimeError("a task can use blobs only in its main thread")
 
-    def _request_blob(self, make: Callable[[str], Frame], what: str) -> BlobResponse:
+    def _request_blob(self, make_request: Callable[[str], Frame], label: str) -> BlobResponse:
         """Send a request for a blob and return the answer."""
         self._blob_requests += 1
-        was, self._interruptible = self._interruptible, False
-        question = f"{self._token}/{self._blob_requests}"
-        connected = self.channel.send(make(question))
+        was_interruptible, self._interruptible = self._interruptible, False
+        request_id = f"{self._token}/{self._blob_requests}"
+        connected = self.channel.send(make_request(request_id))
         while True:
-            answer = self.channel.take(BlobResponse)
-            if answer is not None and answer.question == question:
+            response = self.channel.take(BlobResponse)
+            if response is not None and response.question == request_id:
                 break  # other answers belong to earlier requests that were interrupted
-            if answer is None:
+            if response is None:
                 if not connected:
-                    self._interruptible = was
-                    raise OSError(f"{what}: {CLOSED}")
+                    self._interruptible = was_interruptible
+                    raise OSError(f"{label}: {_FDS_CLOSED}")
                 if self.take_stop():
                     raise TaskCancelled("the attempt was stopped")
                 connected = self.channel.receive()
-        if was:
-            self.allow_interrupts()
-        if answer.error:
-            kind = BlobUnavailable if answer.retryable else OSError
-            raise kind(f"{what}: {answer.error}")
-        return answer
+        if was_interruptible:
+            self.enable_interrupts()
+        if response.error:
+            error_type = BlobUnavailable if response.retryable else OSError
+            raise error_type(f"{label}: {response.error}")
+        return response
 
     def make_workdir(self) -> Path:
         """Return the attempt's private directory."""

@@ -20,11 +20,11 @@ _PARENT_CHECK_MS = 1_000
 _EXIT_CHECK_MS = 50
 
 _MAXRSS_BYTES = 1024 if syscalls.LINUX else 1
-_INEXACT_BYTES = 2 << 20
+_RSS_SLACK_BYTES = 2 << 20
 """The kernel's counts of resident memory may be wrong by about this much."""
 
 
-class Children:
+class ChildReaper:
     """Waits for the children of this process.
 
     While it waits, it also ends this process and everything below it if the supervisor dies.
@@ -39,12 +39,12 @@ class Children:
         exit_grace_ms: how long they may take.
         was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
             supervisor sends it to stop the attempt, and systemd to stop the node.
-        cpu_ms, peak_bytes: the CPU time of the processes that have ended since ``count_from_zero``, and the peak memory
+        cpu_ms, peak_bytes: the CPU time of the processes that have ended since ``reset_usage``, and the peak memory
             of the largest one. Interpreters do not count.
     """
 
     def __init__(self, supervisor: int) -> None:
-        self.kept: set[int] = set()
+        self.interpreters: set[int] = set()
         self.idle: dict[int, int] = {}
         self.exiting: dict[int, int] = {}
         self.exit_grace_ms = 0
@@ -53,14 +53,16 @@ class Children:
         self._counts_orphans = True  # False if they may be those of an interpreter that has ended
         self._supervisor = supervisor
         self._pid = os.getpid()
-        self._statuses: dict[int, int] = {}  # of children in ``kept`` and awaited ones that have ended
-        self._refused: set[int] = set()  # the processes of other users that ``kill_others`` could not kill
-        self._wake, self._writer = os.pipe()
-        for fd in (self._wake, self._writer):
+        self._statuses: dict[
+            int, int
+        ] = {}  # of children in ``interpreters`` and awaited ones that have ended
+        self._denied: set[int] = set()  # the processes of other users that ``kill_others`` could not kill
+        self._wakeup_reader, self._wakeup_writer = os.pipe()
+        for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
-        signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
-            signal.signal(number, lambda *_: None)
+        signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
+        for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
+            signal.signal(signum, lambda *_: None)
         signal.signal(signal.SIGTERM, self._on_term)
         syscalls.die_with_parent(signal.SIGTERM)
         self._exit_if_orphaned()
@@ -68,8 +70,8 @@ class Children:
     def release(self) -> None:
         """Give up signals and descriptors in a forked child, which becomes an interpreter."""
         signal.set_wakeup_fd(-1)
-        os.close(self._wake)
-        os.close(self._writer)
+        os.close(self._wakeup_reader)
+        os.close(self._wakeup_writer)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -86,7 +88,7 @@ class Children:
 
     def exit(self, status: int = 0) -> NoReturn:
         """Kill everything below this process, and end it."""
-        self.kept.clear()
+        self.interpreters.clear()
         self.kill_others()
         os._exit(status)
 
@@ -97,7 +99,7 @@ class Children:
             The descriptors that are readable, or closed at the other end.
         """
         poll = select.poll()
-        for fd in (self._wake, *fds, *self.idle.values()):
+        for fd in (self._wakeup_reader, *fds, *self.idle.values()):
             poll.register(fd, select.POLLIN)
         if not syscalls.LINUX:
             timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
@@ -105,13 +107,13 @@ class Children:
             syscalls.send_signal(self.exiting, syscalls.EXIT_SIGNAL)
             timeout_ms = _EXIT_CHECK_MS if timeout_ms is None else min(timeout_ms, _EXIT_CHECK_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
-        if self._wake in readable:
-            readable.remove(self._wake)
-            os.read(self._wake, 4096)
+        if self._wakeup_reader in readable:
+            readable.remove(self._wakeup_reader)
+            os.read(self._wakeup_reader, 4096)
         for pid, fd in list(self.idle.items()):
             if fd in readable:
                 readable.remove(fd)
-                self.ask_to_exit(pid)
+                self.request_exit(pid)
         for pid, deadline_ms in list(self.exiting.items()):
             if syscalls.boottime_ms() >= deadline_ms:
                 # `kill_others` would also find them, but a program may be running.
@@ -122,71 +124,71 @@ class Children:
             self._exit_if_orphaned()
         return readable
 
-    def ask_to_exit(self, pid: int) -> None:
+    def request_exit(self, pid: int) -> None:
         """Let an idle interpreter run its exit handlers, while the slot goes on with other attempts. Idempotent."""
         self.idle.pop(pid, None)
         if pid not in self._statuses:
             self.exiting.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
 
-    def count_from_zero(self) -> None:
+    def reset_usage(self) -> None:
         """Begin to count what the processes of the next program use."""
         self.cpu_ms = self.peak_bytes = 0
         self._counts_orphans = True
 
-    def _count(self, usage: resource.struct_rusage) -> None:
+    def _add_usage(self, usage: resource.struct_rusage) -> None:
         self.cpu_ms += round(1000 * (usage.ru_utime + usage.ru_stime))
         # The peak of a child begins with that of this process, also after exec. So a small one says nothing.
         peak_bytes = usage.ru_maxrss * _MAXRSS_BYTES
-        if peak_bytes > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES + _INEXACT_BYTES:
+        if peak_bytes > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES + _RSS_SLACK_BYTES:
             self.peak_bytes = max(self.peak_bytes, peak_bytes)
 
-    def has_ended(self, pid: int) -> bool:
-        """Return whether a child has ended. ``status_of`` returns its status then."""
+    def has_exited(self, pid: int) -> bool:
+        """Return whether a child has ended. ``pop_status`` returns its status then."""
         while True:
             try:
-                ended, status, usage = os.wait4(-1, os.WNOHANG)
+                reaped_pid, status, usage = os.wait4(-1, os.WNOHANG)
             except ChildProcessError:
                 break
-            if ended == 0:
+            if reaped_pid == 0:
                 break
-            if ended == pid or ended in self.kept:
-                self._statuses[ended] = status
-            if ended in self.kept:
-                self.exiting.pop(ended, None)
+            if reaped_pid == pid or reaped_pid in self.interpreters:
+                self._statuses[reaped_pid] = status
+            if reaped_pid in self.interpreters:
+                self.exiting.pop(reaped_pid, None)
                 # Its children are now those of this process. They must not count as those of a running program.
-                syscalls.send_signal((-ended,), signal.SIGKILL)
+                syscalls.send_signal((-reaped_pid,), signal.SIGKILL)
                 self._counts_orphans = False
-            elif ended == pid or self._counts_orphans:
-                self._count(usage)
+            elif reaped_pid == pid or self._counts_orphans:
+                self._add_usage(usage)
         return pid in self._statuses or not _is_child(pid)
 
-    def status_of(self, pid: int) -> int | None:
+    def pop_status(self, pid: int) -> int | None:
         """Return the wait status of a child that has ended, and forget the child.
 
         None means that the status is unknown: something else has reaped the child, or SIGCHLD was ignored.
         """
-        self.kept.discard(pid)
+        self.interpreters.discard(pid)
         return self._statuses.pop(pid, None)
 
     def kill(self, pid: int) -> None:
         """Kill one child with its process group, and wait for the end of the child."""
         self.idle.pop(pid, None)
         self.exiting.pop(pid, None)
-        self.kept.discard(pid)
+        self.interpreters.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
             syscalls.send_signal((-pid, pid), signal.SIGKILL)
             _reap(pid)
 
     def others(self, table: Mapping[int, int]) -> set[int]:
-        """Return the children that are not in ``kept``. The argument is the process table."""
-        return syscalls.children(os.getpid(), table) - self.kept
+        """Return the children that are not in ``interpreters``. The argument is the process table."""
+        return syscalls.children(os.getpid(), table) - self.interpreters
 
     def has_others(self) -> bool:
         """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
-        return bool(syscalls.own_children() - self.kept - self._refused)
+        return bool(syscalls.own_children() - self.interpreters - self._denied)
 
     def kill_others(self) -> dict[int, str]:
-        """Kill everything below this process except the children in ``kept``, and wait until it is gone.
+        """Kill everything below this process except the children in ``interpreters``, and wait until it is gone.
 
         Orphans become children of this process. So the caller finds daemons, too.
 
@@ -194,16 +196,16 @@ class Children:
             The names of the killed processes, by id.
         """
         names: dict[int, str] = {}
-        refused = self._refused = set()
-        while to_kill := syscalls.own_children() - self.kept - refused:
+        denied = self._denied = set()
+        while to_kill := syscalls.own_children() - self.interpreters - denied:
             table = syscalls.process_table()
             tree = to_kill | syscalls.descendants(to_kill, table)
             names |= {pid: name for pid in tree if pid in table and (name := syscalls.process_name(pid))}
-            refused |= syscalls.send_signal(tree, signal.SIGKILL)
-            for pid in to_kill - refused:
+            denied |= syscalls.send_signal(tree, signal.SIGKILL)
+            for pid in to_kill - denied:
                 if (usage := _reap(pid)) is not None and self._counts_orphans:
-                    self._count(usage)
-        return {pid: name for pid, name in names.items() if pid not in refused}
+                    self._add_usage(usage)
+        return {pid: name for pid, name in names.items() if pid not in denied}
 
 
 def _is_child(pid: int) -> bool:

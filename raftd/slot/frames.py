@@ -1,7 +1,7 @@
 """The messages between raftd and a slot: frames of MessagePack on a socket pair.
 
 During an upgrade, the two ends can be of different versions, so the frames are frozen (docs/internals/formats.md). Each
-frame begins with ``START``. A task can write to the socket, too, so the decoder skips what is between two frames. Paths
+frame begins with ``MAGIC``. A task can write to the socket, too, so the decoder skips what is between two frames. Paths
 are bytes, because they need not be valid UTF-8.
 
 Attempts are sent through a queue of their own (``QueueWriter``).
@@ -23,12 +23,12 @@ from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import PROJECT, RELOADS_VARIABLE, SURROUNDINGS_VARIABLE
 from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
-from raftd.slot.stdio import OwnDescriptor
+from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
 
-START = bytes.fromhex("f5a37c0e91d84b26")
+MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
-_HEAD_BYTES = len(START) + _SIZE.size
+_HEADER_BYTES = len(MAGIC) + _SIZE.size
 
 # A task can forge these numbers, and they must fit into the messages of its node.
 _Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
@@ -107,15 +107,15 @@ class RunRequest(Frame, tag=1):
                 For example, if the submitter has set ``RAFTCTL_TOKEN`` to use another cluster, the attempt does not get
                 a token for this one.
         """
-        given = self.credentials | self.env
-        env = {name: value for name, value in given.items() if name.encode() not in submitted}
+        variables = self.credentials | self.env
+        env = {name: value for name, value in variables.items() if name.encode() not in submitted}
         env.pop(SURROUNDINGS_VARIABLE, None)  # it contains a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
         env["RAFTD_FENCING_TOKEN"] = self.token
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
-        if limits := [one for one in (self.memory_bytes, self.limits.memory_bytes) if one]:
+        if limits := [limit for limit in (self.memory_bytes, self.limits.memory_bytes) if limit]:
             env["RAFTD_MEMORY_MIB"] = str(min(limits) >> 20)
         return env
 
@@ -155,8 +155,10 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
       needs its own process.
     """
     project = request.files.get(PROJECT, "")
-    alone = not request.program or (project and (len(request.files) > 1 or request.outputs or request.limits))
-    token = request.token if alone else ""
+    is_exclusive = not request.program or (
+        project and (len(request.files) > 1 or request.outputs or request.limits)
+    )
+    token = request.token if is_exclusive else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
     return InterpreterOwner(
         request.kind,
@@ -367,7 +369,7 @@ _decoder = msgspec.msgpack.Decoder(
 def encode(frame: Frame) -> bytes:
     """Return the bytes of a frame."""
     data = _encoder.encode(frame)
-    return b"".join((START, _SIZE.pack(len(data)), data))
+    return b"".join((MAGIC, _SIZE.pack(len(data)), data))
 
 
 class Decoder:
@@ -382,17 +384,17 @@ class Decoder:
         buffer += data
         frames: list[Frame] = []
         start = 0
-        while len(buffer) - start >= _HEAD_BYTES:
-            if not buffer.startswith(START, start):
-                found = buffer.find(START, start)
+        while len(buffer) - start >= _HEADER_BYTES:
+            if not buffer.startswith(MAGIC, start):
+                position = buffer.find(MAGIC, start)
                 # Keep the last bytes: they may be the beginning of the next START.
-                start = found if found >= 0 else len(buffer) - len(START) + 1
+                start = position if position >= 0 else len(buffer) - len(MAGIC) + 1
                 continue
-            first = start + _HEAD_BYTES
-            end = first + _SIZE.unpack_from(buffer, start + len(START))[0]
+            body_start = start + _HEADER_BYTES
+            end = body_start + _SIZE.unpack_from(buffer, start + len(MAGIC))[0]
             if len(buffer) < end:
                 break
-            frames.append(_decoder.decode(buffer[first:end]))
+            frames.append(_decoder.decode(buffer[body_start:end]))
             start = end
         del buffer[:start]
         return frames
@@ -413,14 +415,14 @@ class Channel:
     """
 
     def __init__(self, fd: int) -> None:
-        self._own = OwnDescriptor(fd)
-        self._sock = socket.socket(fileno=self._own.fd)
+        self._reserved = ReservedFd(fd)
+        self._sock = socket.socket(fileno=self._reserved.fd)
         self._decoder = Decoder()
         self._frames: deque[Frame] = deque()
 
     def fileno(self) -> int:
         """The socket's descriptor, for ``poll``."""
-        return self._own.fd
+        return self._reserved.fd
 
     def close(self) -> None:
         """Close the socket."""
@@ -433,7 +435,7 @@ class Channel:
     @property
     def intact(self) -> bool:
         """False if the task has closed or replaced the socket."""
-        return self._own.intact
+        return self._reserved.intact
 
     @property
     def has_frames(self) -> bool:
@@ -458,17 +460,17 @@ class Channel:
         self._frames.extend(self._decoder.feed(data))
         return bool(data)
 
-    def take(self, kind: type[F]) -> F | None:
+    def take(self, frame_type: type[F]) -> F | None:
         """Remove the first frame of this kind from the queue and return it; None if there is none."""
         for frame in self._frames:
-            if isinstance(frame, kind):
+            if isinstance(frame, frame_type):
                 self._frames.remove(frame)
                 return frame
         return None
 
-    def wait_for(self, kind: type[F]) -> F | None:
+    def wait_for(self, frame_type: type[F]) -> F | None:
         """Wait for a frame of this kind, remove it from the queue and return it; None if the socket is closed."""
-        while (frame := self.take(kind)) is None:
+        while (frame := self.take(frame_type)) is None:
             if not self.receive():
                 return None
         return frame
@@ -503,9 +505,9 @@ def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, r
     if isinstance(result, str):
         result = result.encode()
     if not isinstance(result, bytes | bytearray | memoryview):
-        wanted = "bytes" if mode == "blob" else "bytes, str or None"
+        expected = "bytes" if mode == "blob" else "bytes, str or None"
         report.outcome = "failed"
-        report.reason = f"TypeError: the task returned {type(result).__name__}, not {wanted}"
+        report.reason = f"TypeError: the task returned {type(result).__name__}, not {expected}"
         return
     data = bytes(result)
     if len(data) > request.result_limit_bytes:
@@ -537,19 +539,19 @@ def _add_data(report: EndReport, data: bytes, as_blob: bool, request: RunRequest
     report.result, report.path = "file", bytes(path)
 
 
-_REPORT = "ended"
+_REPORT_FILE = "ended"
 
 
 def write_report(run_dir: Path, report: EndReport) -> None:
     """Write the report of an attempt's end to a file. The slot reads the file when this process has ended."""
-    with replacing(run_dir / _REPORT) as file:
+    with replacing(run_dir / _REPORT_FILE) as file:
         file.write(encode(report))
 
 
 def read_report(run_dir: Path) -> EndReport | None:
     """Return the report that ``write_report`` has written into this directory; None if there is none."""
     try:
-        (report,) = Decoder().feed((run_dir / _REPORT).read_bytes())
+        (report,) = Decoder().feed((run_dir / _REPORT_FILE).read_bytes())
     except FileNotFoundError:
         return None
     assert isinstance(report, EndReport)
@@ -559,21 +561,23 @@ def read_report(run_dir: Path) -> EndReport | None:
 MAX_REASON = 500
 
 
-def describe_error(error: BaseException, more: str = "") -> str:
-    """Describe an exception in one line of at most ``MAX_REASON`` characters, plus ``more``."""
+def describe_error(error: BaseException, suffix: str = "") -> str:
+    """Describe an exception in one line of at most ``MAX_REASON`` characters, plus ``suffix``."""
     try:
         text = str(error)
-    except Exception as why:  # the exception's class comes from the task, and its __str__ may raise anything
-        text = f"(its str() raised {type(why).__name__})"
-    return shorten(f"{type(error).__name__}: {text}", more)
+    except (
+        Exception
+    ) as str_error:  # the exception's class comes from the task, and its __str__ may raise anything
+        text = f"(its str() raised {type(str_error).__name__})"
+    return shorten(f"{type(error).__name__}: {text}", suffix)
 
 
-def shorten(text: str, more: str = "") -> str:
-    """Shorten a text to one line of at most ``MAX_REASON`` characters; ``more`` is appended and never cut."""
+def shorten(text: str, suffix: str = "") -> str:
+    """Shorten a text to one line of at most ``MAX_REASON`` characters; ``suffix`` is appended and never cut."""
     text = " ".join(text.split()).removesuffix(":")
-    room = MAX_REASON - len(more) - 2 if more else MAX_REASON
-    text = text if len(text) <= room else text[: room - 3] + "..."
-    return (f"{text}: {more}" if more else text).encode("utf-8", "replace").decode()
+    max_chars = MAX_REASON - len(suffix) - 2 if suffix else MAX_REASON
+    text = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
+    return (f"{text}: {suffix}" if suffix else text).encode("utf-8", "replace").decode()
 
 
 # --- the queue of attempts -------------------------------------------------------------------------------------------
@@ -641,7 +645,7 @@ class QueueWriter:
         self._reader.close()
 
 
-IDLE_S = 1
+IDLE_TIMEOUT_S = 1
 """How long ``QueueReader.take`` waits for an attempt."""
 
 
@@ -653,24 +657,24 @@ class QueueReader:
     """
 
     def __init__(self, fd: int) -> None:
-        self._sock = socket.socket(fileno=OwnDescriptor(fd).fd)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", IDLE_S, 0))
+        self._sock = socket.socket(fileno=ReservedFd(fd).fd)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", IDLE_TIMEOUT_S, 0))
         self._buffer = memoryview(bytearray(_MAX_MESSAGE_BYTES))
 
     def fileno(self) -> int:
         """The socket's descriptor, for ``poll``."""
         return self._sock.fileno()
 
-    def stop_taking(self) -> None:
+    def detach(self) -> None:
         """Let ``take`` return None in this process from now on, also if a signal has just interrupted it."""
-        with open(os.devnull, "rb") as nothing:
-            os.dup2(nothing.fileno(), self.fileno(), inheritable=False)
+        with open(os.devnull, "rb") as devnull:
+            os.dup2(devnull.fileno(), self.fileno(), inheritable=False)
 
     def take(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
         """Remove the next attempt from the queue and return it; return None if raftd has closed the queue.
 
         Args:
-            wait: whether to wait for an attempt, for ``IDLE_S`` seconds.
+            wait: whether to wait for an attempt, for ``IDLE_TIMEOUT_S`` seconds.
 
         Raises:
             BlockingIOError: there is no attempt.

@@ -52,12 +52,12 @@ from raftd.slot.frames import (
     write_report,
 )
 from raftd.slot.launch import Environment, Launch, set_limits
-from raftd.slot.own_packages import leave_packages
+from raftd.slot.own_packages import hide_node_packages
 from raftd.slot.programs import open_payload, search_path
 from raftd.slot.resource_limits import ProcessLimits, ResourceLimits
-from raftd.slot.shared_memory import Notes
+from raftd.slot.shared_memory import SharedMemoryTracker
 from raftd.slot.stdio import (
-    OwnDescriptor,
+    ReservedFd,
     are_descriptors_intact,
     has_unread_output,
     open_placeholders,
@@ -91,7 +91,7 @@ class Interpreter:
         channel: the socket to raftd.
         queue: the attempts of the slot.
         run_dir: the directory of the slot, where raftd finds large results.
-        own_dir: the directory of this process.
+        tmp_dir: the directory of this process.
         environment: the environment variables of this process.
         threads: how many threads numeric libraries should start.
         project_dir: a copy of a Python project in which all attempts run; None: each has its own directory.
@@ -103,7 +103,7 @@ class Interpreter:
         channel: Channel,
         queue: QueueReader,
         run_dir: Path,
-        own_dir: Path,
+        tmp_dir: Path,
         environment: Environment,
         threads: int,
         project_dir: Path | None = None,
@@ -112,30 +112,30 @@ class Interpreter:
         self._channel = channel
         self._queue = queue
         self._run_dir = run_dir
-        self._own_dir = own_dir
-        self._modules_dir = own_dir / "modules"
+        self._tmp_dir = tmp_dir
+        self._modules_dir = tmp_dir / "modules"
         self._environment = environment
         self._threads = threads
-        workdir = WorkDir(own_dir, project_dir, keep=project_dir is not None)
-        self._link = AttemptLink(channel, own_dir, workdir)
+        workdir = WorkDir(tmp_dir, project_dir, keep=project_dir is not None)
+        self._link = AttemptLink(channel, tmp_dir, workdir)
         self._project_dir = project_dir
         self._project_path = [
-            one for one in sys.path if project_dir and Path(one).is_relative_to(project_dir)
+            path for path in sys.path if project_dir and Path(path).is_relative_to(project_dir)
         ]
         self._pid = os.getpid()
-        self._shared_memory = Notes(own_dir)
+        self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self.must_exit = False
         self._has_program = False  # whether functions can import the modules of their program
-        self._limits_entered: object = None  # the resource limits of the submitter that were set last
+        self._applied_rlimits: object = None  # the resource limits of the submitter that were set last
 
     def serve(self) -> None:
         """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
         signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
-        atexit.register(normal_exit.last_handler)
+        atexit.register(normal_exit.final_cleanup)
         request = self._receive_from_slot()
         if request is None:
             return
@@ -149,13 +149,13 @@ class Interpreter:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
-            ended = self._run(request)
+            result = self._run(request)
             self._link.end()
-            if isinstance(ended, CommandLine):
-                self._slot.send(ended)
+            if isinstance(result, CommandLine):
+                self._slot.send(result)
                 request = self._receive_from_slot()
                 continue
-            report, can_continue = ended
+            report, can_continue = result
             report.has_output = has_unread_output()
             can_continue = can_continue and not owner.token
             is_monitored = request.gpus or request.memory_bytes or request.limits.memory_bytes
@@ -171,7 +171,7 @@ class Interpreter:
                     # Wait to be killed together with all children, so that none reacts to the end of this process.
                     self._slot.wait_for(Continue)
                 else:
-                    write_report(self._own_dir, report)  # the task has closed all descriptors
+                    write_report(self._tmp_dir, report)  # the task has closed all descriptors
                 return
             if report.has_output and self._channel.wait_for(Continue) is None:
                 return
@@ -181,7 +181,7 @@ class Interpreter:
         # An exception could lose an attempt that this process has just taken from the queue.
         if not self.must_exit:
             self.must_exit = True
-            self._queue.stop_taking()
+            self._queue.detach()
             self._slot.stop_receiving()
 
     def _next_request(self) -> RunRequest | None:
@@ -228,27 +228,27 @@ class Interpreter:
         """Call the function of a kind; return the report of its end, and whether this process can continue."""
         report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
-        over = ""  # the error text of the limit that the task has exceeded
+        violation = ""  # the error text of the limit that the task has exceeded
         try:
             try:
                 kind.check_env(request.env)
                 if kind.isolated:
                     self._isolate(request, context)
-                self._enter_surroundings(
+                self._enter_runtime_env(
                     kind, Launch(request, context, self._environment.original, self._threads)
                 )
                 set_current_context(context)
                 if request.outputs:
                     context.files.note_old(request.outputs, context.workdir)
                 self._apply_limits(request.limits)
-                self._link.allow_interrupts()
+                self._link.enable_interrupts()
                 result = kind.run(context, request.args)
                 if request.outputs:
                     context.files.add_matching(request.outputs, context.workdir)
                 report.output_files = context.output_files
             finally:
                 _exit_if_forked(self._pid)
-                self._link.forbid_interrupts()
+                self._link.disable_interrupts()
                 _stop_timers()
                 self._remove_limits()
                 set_current_context(None)
@@ -258,11 +258,11 @@ class Interpreter:
         except NotStarted as error:
             report.outcome, report.reason = "not_started", shorten(str(error))
         except LimitExceeded as error:
-            report.reason = over = shorten(str(error))
-            print(over, file=sys.stderr)
+            report.reason = violation = shorten(str(error))
+            print(violation, file=sys.stderr)
         except BaseException as error:  # also SystemExit: a task must not end its interpreter
-            over = request.limits.error_for_exception(error)
-            report.reason, result = self._describe_failure(error, over)
+            violation = request.limits.error_for_exception(error)
+            report.reason, result = self._describe_failure(error, violation)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
             if isinstance(error, TaskFailed) and error.missing_module:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
@@ -275,7 +275,9 @@ class Interpreter:
         if report.measured.missing_module:
             # The task may run again. The next interpreter repeats the warnings of this result.
             is_final = False
-        can_continue = is_clean and is_final and not (kind.isolated or over or _has_left_too_much(request))
+        can_continue = (
+            is_clean and is_final and not (kind.isolated or violation or _has_excess_leftovers(request))
+        )
         report.ended_at_ms = syscalls.boottime_ms()
         return report, can_continue
 
@@ -285,12 +287,12 @@ class Interpreter:
         with open_payload(request.payload, context.payload_file) as stdin:
             os.dup2(stdin.fileno(), 0)
 
-    def _enter_surroundings(self, kind: TaskKind, launch: Launch) -> None:
+    def _enter_runtime_env(self, kind: TaskKind, launch: Launch) -> None:
         """Set what the attempt gets from its submitter: environment, directory, limits and Python modules."""
         if launch.umask is not None:
             os.umask(launch.umask)
-        if launch.found is not None and launch.found.limits is not self._limits_entered:
-            self._limits_entered = launch.found.limits
+        if launch.runtime is not None and launch.runtime.limits is not self._applied_rlimits:
+            self._applied_rlimits = launch.runtime.limits
             set_limits(launch.limits())
         request = launch.request
         # A task that returns files runs in a private directory, so that it cannot return files from its submitter's
@@ -299,45 +301,47 @@ class Interpreter:
         is_private = self._project_dir is not None or bool(request.outputs)
         directory = None if is_private else launch.directory()
         # Stay there after the attempt: a thread that it has started may still open files with relative paths.
-        os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._own_dir))
+        os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._tmp_dir))
         if self._project_dir is not None:  # those of the submitter name another virtual environment
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
         self._environment.set(launch.env_in(os.getcwd()))
-        if launch.found is not None:
+        if launch.runtime is not None:
             surroundings.enter(
-                launch.found,
+                launch.runtime,
                 self._modules_dir,
                 launch.context.input,
                 program=request.program,
                 project=self._project_dir,
             )
-            if launch.found.main is not None:
+            if launch.runtime.main is not None:
                 from raftd.tasks import main_program  # not at the top, because it imports cloudpickle
 
-                copies = self._project_dir or (self._modules_dir if launch.found.modules else None)
-                main_program.enter(launch.found.main, copies)
+                copy_dir = self._project_dir or (self._modules_dir if launch.runtime.modules else None)
+                main_program.enter(launch.runtime.main, copy_dir)
             if not self._has_program:
                 self._has_program = True
-                if launch.found.main is not None:
+                if launch.runtime.main is not None:
                     call_warnings.collect()
                 if self._project_dir is None:  # otherwise `import_first` has done it
-                    leave_packages()
-            if launch.found.packages:
+                    hide_node_packages()
+            if launch.runtime.packages:
                 from raftd.tasks.package_versions import compare  # importlib.metadata loads slowly
 
                 compare(
-                    launch.found.packages, os.environ["RAFTD_NODE"], in_project=self._project_dir is not None
+                    launch.runtime.packages,
+                    os.environ["RAFTD_NODE"],
+                    in_project=self._project_dir is not None,
                 )
 
-    def _describe_failure(self, error: BaseException, over: str) -> tuple[str, bytes]:
+    def _describe_failure(self, error: BaseException, violation: str) -> tuple[str, bytes]:
         """Return the reason and the result of a task that has raised an exception, and print the traceback."""
         if isinstance(error, TaskFailed):
-            return shorten(str(error), over), error.result
-        steps = error.__traceback__  # skip the first entry: it is _call, not the task's code
-        traceback.print_exception(type(error), error, steps.tb_next if steps else None)
-        return describe_error(error, over), b""
+            return shorten(str(error), violation), error.result
+        trace = error.__traceback__  # skip the first entry: it is _call, not the task's code
+        traceback.print_exception(type(error), error, trace.tb_next if trace else None)
+        return describe_error(error, violation), b""
 
     def _complete(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
         """Clean up after an attempt, and add its result to the report. Return whether this process can continue."""
@@ -347,7 +351,7 @@ class Interpreter:
             if self._link.stopped:
                 report.outcome = "stopped"
             elif report.outcome == "succeeded":
-                self._shared_memory.forget_closed()
+                self._shared_memory.untrack_closed()
                 add_result(report, result, mode, request, self._run_dir)
             elif report.outcome == "failed" and result:
                 add_failure_result(report, result, request, self._run_dir)
@@ -413,7 +417,7 @@ def _stop_timers() -> None:
         signal.setitimer(timer, 0)
 
 
-def _has_left_too_much(request: RunRequest) -> bool:
+def _has_excess_leftovers(request: RunRequest) -> bool:
     """Return whether the threads and children that tasks have left must not stay.
 
     If the node sets limits, none may stay, because nothing limits them between two attempts. The same applies if
@@ -458,16 +462,16 @@ def main(arguments: list[str]) -> NoReturn:
     0), 0 if the time that the machine sleeps does not count for leases (else 1), the directory of the slot, and that of
     this process.
     """
-    *numbers, run_dir, own_dir = arguments
-    slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, counts_sleep = map(int, numbers)
-    if not counts_sleep:
+    *numbers, run_dir, tmp_dir = arguments
+    slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, with_suspend = map(int, numbers)
+    if not with_suspend:
         syscalls.exclude_suspend()
     set_up_stdio()
     channels = Channel(slot_fd), Channel(channel_fd)
     queue = QueueReader(queue_fd)
-    OwnDescriptor(lock_fd)
+    ReservedFd(lock_fd)
     open_placeholders(SOCKET_FD, LOCK_FD, QUEUE_FD)
     environment = Environment()
-    directory = Path(own_dir)
+    directory = Path(tmp_dir)
     project_dir = directory / "project" if in_project else None
     serve(slot, Interpreter(*channels, queue, Path(run_dir), directory, environment, threads, project_dir))

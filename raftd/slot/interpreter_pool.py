@@ -19,31 +19,31 @@ from pathlib import Path
 
 from raftd.scheduler.state.file_names import PROJECT
 from raftd.slot import shared_memory, syscalls
-from raftd.slot.children import Children
+from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
 from raftd.slot.interpreter import Interpreter, main, serve
 from raftd.slot.launch import Environment, Launch, with_gpus
 from raftd.slot.own_packages import import_node_sdk
-from raftd.slot.programs import Programs, hangup_pipe
+from raftd.slot.programs import ProgramRunner, hangup_pipe
 from raftd.slot.resource_limits import UsageMonitor
-from raftd.slot.stdio import descriptors_of_tasks
+from raftd.slot.stdio import task_fds
 from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.surroundings import MainProgram
 
-KEPT_MS = 60_000
+KEEP_ALIVE_MS = 60_000
 """How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
 
-ADDED_KEPT_MS = 4_000
+ADDED_KEEP_ALIVE_MS = 4_000
 """The same in an added slot. The node kills that after 10 idle seconds, and its interpreters need time to exit."""
 
 MAX_IDLE = 16
 """How many idle interpreters a slot keeps. If there are more, it ends the one that has been idle for longest."""
 
-SCARCE_MEMORY = 0.1
+LOW_MEMORY_FRACTION = 0.1
 """If less than this part of the machine's memory is available, a slot keeps only one idle interpreter."""
 
-_START_VARIABLES = (
+_STARTUP_VARIABLES = (
     b"LD_",
     b"DYLD_",
     b"GLIBC_",
@@ -56,7 +56,7 @@ _START_VARIABLES = (
 
 _LOCALE_VARIABLES = (b"LANG", b"LC_", b"LOCPATH", b"PYTHONUTF8", b"PYTHONCOERCECLOCALE")
 
-_LEFT_OUT = ("-I", "-E", "-B")
+_SKIPPED_OPTIONS = ("-I", "-E", "-B")
 """Options that are not passed to interpreters. With the first two, Python ignores ``PYTHONHASHSEED``, and functions on
 different slots would compute other hashes. The last one can be set later (``raftd.tasks.main_program``)."""
 
@@ -67,7 +67,7 @@ class InterpreterProcess:
     Attributes:
         owner: to whom it belongs.
         channel: the socket to it.
-        own_dir: the directory for its files.
+        tmp_dir: the directory for its files.
         program_fd: becomes readable when the submitter's program has ended; -1 if the program is not on this machine.
         idle_since_ms: when it gave back the queue.
         is_isolated: whether it runs only one attempt, of an isolated kind.
@@ -80,20 +80,20 @@ class InterpreterProcess:
         owner: InterpreterOwner,
         pid: int,
         channel: Channel,
-        own_dir: Path,
+        tmp_dir: Path,
         program_fd: int,
-        until: ExitStack,
+        stack: ExitStack,
     ) -> None:
         self.owner = owner
         self.pid = pid
         self.channel = channel
-        self.own_dir = own_dir
+        self.tmp_dir = tmp_dir
         self.program_fd = program_fd
         self.idle_since_ms = 0
         self.is_isolated = False
         self.was_terminated = False
         self.usage: UsageMonitor | None = None
-        self._until = until
+        self._stack = stack
 
     def receive(self) -> Frame | None:
         """Return the next message from the interpreter, or None if there is none now."""
@@ -104,7 +104,7 @@ class InterpreterProcess:
 
     def close(self) -> None:
         """Release what belongs to this process, which must have ended."""
-        self._until.close()
+        self._stack.close()
 
 
 class InterpreterPool:
@@ -123,8 +123,8 @@ class InterpreterPool:
 
     def __init__(
         self,
-        children: Children,
-        programs: Programs,
+        children: ChildReaper,
+        programs: ProgramRunner,
         channel: Channel,
         queue: QueueReader,
         lock_fd: int,
@@ -139,17 +139,17 @@ class InterpreterPool:
         self._lock_fd = lock_fd
         self._run_dir = run_dir
         self._environment = environment
-        self._kept: dict[InterpreterOwner, InterpreterProcess] = {}
-        self._count = 0
-        self._kept_ms = ADDED_KEPT_MS if is_added else KEPT_MS
-        self._path_files = _path_files()
+        self._by_owner: dict[InterpreterOwner, InterpreterProcess] = {}
+        self._serial = 0
+        self._keep_alive_ms = ADDED_KEEP_ALIVE_MS if is_added else KEEP_ALIVE_MS
+        self._pth_mtimes = _pth_mtimes()
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
         """Return the interpreter for this attempt, if there is one. It is not idle any more."""
-        process = self._kept.get(interpreter_owner(request))
+        process = self._by_owner.get(interpreter_owner(request))
         if process is not None:
             self._children.idle.pop(process.pid, None)
-            while process.pid in self._children.exiting and not self._children.has_ended(process.pid):
+            while process.pid in self._children.exiting and not self._children.has_exited(process.pid):
                 self._children.wait(())
         return process
 
@@ -164,43 +164,43 @@ class InterpreterPool:
             BuildFailed: the packages of its Python project cannot be installed.
             OSError: there is no process, memory or descriptor left.
         """
-        self._count += 1
-        own_dir = self._run_dir / f"python-{self._count}"
-        own_dir.mkdir(0o700)
+        self._serial += 1
+        tmp_dir = self._run_dir / f"python-{self._serial}"
+        tmp_dir.mkdir(0o700)
         owner = interpreter_owner(launch.request)
-        for old in self._kept.values():
+        for old in self._by_owner.values():
             if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
-                self._children.ask_to_exit(old.pid)  # its code is outdated, and it may hold much memory
+                self._children.request_exit(old.pid)  # its code is outdated, and it may hold much memory
         if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can refuse it
             launch.env = dict(self._environment.original)
-        with ExitStack() as until:
-            until.callback(remove_tree, own_dir)
+        with ExitStack() as stack:
+            stack.callback(remove_tree, tmp_dir)
             ours, theirs = socket.socketpair()
-            until.callback(ours.close)
-            pipe = until.enter_context(hangup_pipe())
+            stack.callback(ours.close)
+            pipe = stack.enter_context(hangup_pipe())
             with theirs:
-                command = self._command(launch, own_dir, until)
+                command = self._command(launch, tmp_dir, stack)
                 if command is None:
-                    pid = self._fork(owner.kind, theirs.detach(), pipe, own_dir, threads)
+                    pid = self._fork(owner.kind, theirs.detach(), pipe, tmp_dir, threads)
                 else:
-                    pid = self._spawn(command, launch, theirs.fileno(), pipe, own_dir, threads)
+                    pid = self._spawn(command, launch, theirs.fileno(), pipe, tmp_dir, threads)
             syscalls.kill_group_on_hangup(pipe, pid)
-            self._children.kept.add(pid)
-            program_fd = _open_program(launch)
+            self._children.interpreters.add(pid)
+            program_fd = _open_submitter_pidfd(launch)
             if program_fd >= 0:
-                until.callback(os.close, program_fd)
+                stack.callback(os.close, program_fd)
             channel = Channel(ours.detach())
-            until.callback(channel.close)
-            process = InterpreterProcess(owner, pid, channel, own_dir, program_fd, until.pop_all())
-        self._kept[owner] = process
+            stack.callback(channel.close)
+            process = InterpreterProcess(owner, pid, channel, tmp_dir, program_fd, stack.pop_all())
+        self._by_owner[owner] = process
         return process
 
     def remove(self, process: InterpreterProcess) -> None:
         """Forget an interpreter, and kill it with everything that it has started. No program may run in the slot."""
-        self._kept.pop(process.owner, None)
+        self._by_owner.pop(process.owner, None)
         self._children.kill(process.pid)
         self._children.kill_others()
-        shared_memory.remove_leaked((process.own_dir,))
+        shared_memory.remove_leaked((process.tmp_dir,))
         process.close()
 
     # --- idle interpreters ------------------------------------------------------------------------------------------
@@ -213,53 +213,57 @@ class InterpreterPool:
         elif process.program_fd >= 0:
             self._children.idle[process.pid] = process.program_fd
 
-    def end_old(self) -> None:
+    def evict_idle(self) -> None:
         """Remove interpreters that have ended, and ask those to exit that were idle for too long.
 
         No interpreter may have the queue.
         """
         now_ms = syscalls.boottime_ms()
-        by_age = sorted(self._kept.values(), key=lambda process: process.idle_since_ms, reverse=True)
-        is_scarce = len(by_age) > 1 and syscalls.available_memory() < SCARCE_MEMORY
-        kept_count = 1 if is_scarce else MAX_IDLE
+        by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
+        is_memory_low = len(by_age) > 1 and syscalls.available_memory() < LOW_MEMORY_FRACTION
+        max_idle = 1 if is_memory_low else MAX_IDLE
         for position, process in enumerate(by_age):
-            if self._children.has_ended(process.pid):
+            if self._children.has_exited(process.pid):
                 self.remove(process)
-            elif now_ms - process.idle_since_ms >= self._kept_ms or position >= kept_count:
-                self._children.ask_to_exit(process.pid)
+            elif now_ms - process.idle_since_ms >= self._keep_alive_ms or position >= max_idle:
+                self._children.request_exit(process.pid)
 
     def timeout_ms(self) -> int | None:
-        """Return after which time ``end_old`` must be called, or None if no interpreter is idle."""
-        since_ms = [one.idle_since_ms for one in self._kept.values() if one.pid not in self._children.exiting]
-        return max(0, min(since_ms) + self._kept_ms - syscalls.boottime_ms()) if since_ms else None
+        """Return after which time ``evict_idle`` must be called, or None if no interpreter is idle."""
+        since_ms = [
+            proc.idle_since_ms for proc in self._by_owner.values() if proc.pid not in self._children.exiting
+        ]
+        return max(0, min(since_ms) + self._keep_alive_ms - syscalls.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
 
-    def _command(self, launch: Launch, own_dir: Path, until: ExitStack) -> Sequence[str] | None:
+    def _command(self, launch: Launch, tmp_dir: Path, stack: ExitStack) -> Sequence[str] | None:
         """Return the command of a new interpreter, without arguments; None if a fork is as good."""
         if PROJECT in launch.request.files:
-            directory = own_dir / "project"
+            directory = tmp_dir / "project"
             launch.context.files.write_to(directory)
-            variables = self._programs.enter_project(launch, directory, until)
+            variables = self._programs.enter_project(launch, directory, stack)
             modules = variables["PYTHONPATH"].split(os.pathsep)
-            return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _code(modules)
+            return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _startup_code(modules)
         program = _main_program(launch)
-        options = () if program is None else tuple(one for one in program.options if one not in _LEFT_OUT)
+        options = (
+            () if program is None else tuple(flag for flag in program.options if flag not in _SKIPPED_OPTIONS)
+        )
         if program is not None and _has_own_python(launch):
-            return program.executable, *options, "-c", _code([], with_node_packages=False)
+            return program.executable, *options, "-c", _startup_code([], with_node_packages=False)
         if (
             syscalls.LINUX
             and not options
             and not launch.request.gpus
             and not _has_own_encoding(launch)
-            and _path_files() == self._path_files
+            and _pth_mtimes() == self._pth_mtimes
             and _hash_seed(launch) == HASH_SEED
-            and _start_variables(launch.env) == _start_variables(self._environment.original)
+            and _startup_variables(launch.env) == _startup_variables(self._environment.original)
         ):
             return None
-        return sys.executable, *options, "-c", _code([])
+        return sys.executable, *options, "-c", _startup_code([])
 
-    def _fork(self, kind: str, slot_fd: int, pipe: int, own_dir: Path, threads: int) -> int:
+    def _fork(self, kind: str, slot_fd: int, pipe: int, tmp_dir: Path, threads: int) -> int:
         import_node_sdk()
         if kind == "python":
             # Import this before the fork, so that not every interpreter has to do it.
@@ -271,7 +275,7 @@ class InterpreterPool:
             return pid
         try:
             self._children.release()
-            self._close_descriptors_of_slot(slot_fd, pipe)
+            self._close_slot_fds(slot_fd, pipe)
             serve(
                 slot,
                 Interpreter(
@@ -279,7 +283,7 @@ class InterpreterPool:
                     self._channel,
                     self._queue,
                     self._run_dir,
-                    own_dir,
+                    tmp_dir,
                     self._environment,
                     threads,
                 ),
@@ -287,38 +291,38 @@ class InterpreterPool:
         finally:
             os._exit(1)
 
-    def _close_descriptors_of_slot(self, *needed: int) -> None:
+    def _close_slot_fds(self, *needed: int) -> None:
         """Close the descriptors that belong to the slot and to other interpreters.
 
         Objects that use them still exist in this process. They are never deleted, because it ends without returning
         from the functions that refer to them. So no object closes a number that is used again.
         """
-        kept = {*needed, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *descriptors_of_tasks()}
+        keep = {*needed, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *task_fds()}
         for fd in map(int, os.listdir("/proc/self/fd")):
-            if fd not in kept:
+            if fd not in keep:
                 with suppress(OSError):  # one of them is that of the directory, which is closed already
                     os.close(fd)
 
     def _spawn(
-        self, command: Sequence[str], launch: Launch, slot_fd: int, pipe: int, own_dir: Path, threads: int
+        self, command: Sequence[str], launch: Launch, slot_fd: int, pipe: int, tmp_dir: Path, threads: int
     ) -> int:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
         numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
-        env = self._environment.original | _start_variables(launch.env)
+        env = self._environment.original | _startup_variables(launch.env)
         if in_project:  # the packages in these directories would replace those of the project
             env.pop(b"PYTHONPATH", None)
         if _has_own_encoding(launch):
             env = {name: value for name, value in env.items() if not name.startswith(_LOCALE_VARIABLES)}
             env |= {name: value for name, value in launch.env.items() if name.startswith(_LOCALE_VARIABLES)}
         if _has_own_python(launch):  # it may need any variable of its program, and none of the node
-            env = launch.env_in(str(own_dir))
+            env = launch.env_in(str(tmp_dir))
         if launch.request.gpus:  # the module of a kind may use them as soon as it is imported
             env = with_gpus(env, launch.request, self._environment.original)
         process = subprocess.Popen(
-            [*command, *map(str, numbers), str(self._run_dir), str(own_dir)],
+            [*command, *map(str, numbers), str(self._run_dir), str(tmp_dir)],
             stdin=subprocess.DEVNULL,
-            cwd=own_dir,
+            cwd=tmp_dir,
             env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
             pass_fds=(*fds, pipe),
         )
@@ -326,7 +330,7 @@ class InterpreterPool:
         return process.pid
 
 
-def _code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
+def _startup_code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
     """Return the code with which a new interpreter starts.
 
     Args:
@@ -338,21 +342,26 @@ def _code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
     ``import_first`` then loads the matching raftctl.
     """
     version = sys.version_info[:2]
-    wrong = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
-    own = [os.path.abspath(path) for path in sys.path]
+    message = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
+    node_path = [os.path.abspath(path) for path in sys.path]
     return f"""import sys
-if sys.version_info[:2] != {version}: sys.exit({wrong!r})
+if sys.version_info[:2] != {version}: sys.exit({message!r})
 sys.path[:] = [{str(Path(__file__).parents[2])!r}, *filter(None, sys.path)]
 import raftd
 del sys.path[0]
 from raftd.slot.own_packages import import_first
-import_first({main.__module__!r}, {own!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
+import_first({main.__module__!r}, {node_path!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
 
 
 def _has_own_python(launch: Launch) -> bool:
     """Return whether the submitter runs on this machine, but in another Python or virtual environment than the node."""
     program = _main_program(launch)
-    if launch.found is None or program is None or not launch.found.path or PROJECT in launch.request.files:
+    if (
+        launch.runtime is None
+        or program is None
+        or not launch.runtime.path
+        or PROJECT in launch.request.files
+    ):
         return False
     # A virtual environment is chosen by the directory of the link, and has several links, such as python and python3.
     theirs, ours = (
@@ -365,21 +374,21 @@ def _has_own_python(launch: Launch) -> bool:
 
 def _has_own_encoding(launch: Launch) -> bool:
     """Return whether the submitter encodes the names of files in another way than this process."""
-    return launch.found is not None and launch.found.encoding not in ("", sys.getfilesystemencoding())
+    return launch.runtime is not None and launch.runtime.encoding not in ("", sys.getfilesystemencoding())
 
 
-def _path_files() -> dict[str, float]:
+def _pth_mtimes() -> dict[str, float]:
     """Return the times of the ``.pth`` files. ``pip install -e`` writes one, and Python reads it only at its start."""
-    found: dict[str, float] = {}
+    mtimes: dict[str, float] = {}
     for directory in (*site.getsitepackages(), site.getusersitepackages()):
         with suppress(OSError), os.scandir(directory) as entries:  # not all of them exist
-            found.update((one.path, one.stat().st_mtime) for one in entries if one.name.endswith(".pth"))
-    return found
+            mtimes.update((file.path, file.stat().st_mtime) for file in entries if file.name.endswith(".pth"))
+    return mtimes
 
 
 def _main_program(launch: Launch) -> MainProgram | None:
     """Return the main program of the submitter, or None."""
-    return None if launch.found is None else launch.found.main
+    return None if launch.runtime is None else launch.runtime.main
 
 
 def _hash_seed(launch: Launch) -> str:
@@ -388,13 +397,13 @@ def _hash_seed(launch: Launch) -> str:
     return HASH_SEED if program is None else program.hash_seed or HASH_SEED
 
 
-def _start_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    return {name: value for name, value in env.items() if name.startswith(_START_VARIABLES)}
+def _startup_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    return {name: value for name, value in env.items() if name.startswith(_STARTUP_VARIABLES)}
 
 
-def _open_program(launch: Launch) -> int:
+def _open_submitter_pidfd(launch: Launch) -> int:
     """Return a descriptor that becomes readable when the submitter's program has ended; -1 if that is unknown."""
-    is_local = launch.found is not None and launch.found.is_local
+    is_local = launch.runtime is not None and launch.runtime.is_local
     pid = launch.request.program.rpartition(".")[2]
     if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
         return -1

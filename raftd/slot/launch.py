@@ -24,14 +24,14 @@ from raftd.tasks import builtin, surroundings
 from raftd.tasks.context import TaskContext, TaskFailed
 from raftd.tasks.surroundings import Surroundings
 
-THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
+THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
 """Numeric libraries read one of these variables to find out how many threads to start.
 
 ``OMP_NUM_THREADS`` is enough for OpenMP, OpenBLAS, MKL, BLIS, NumExpr and PyTorch.
 """
 
-_RELATIVES = (
-    *THREADS,
+_THREAD_OVERRIDES = (
+    *THREAD_VARIABLES,
     "MKL_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "GOTO_NUM_THREADS",
@@ -40,9 +40,9 @@ _RELATIVES = (
     "NUMBA_NUM_THREADS",
     "RAYON_NUM_THREADS",
 )
-"""If the user or the node has set one of these variables, the slot sets none of ``THREADS``."""
+"""If the user or the node has set one of these variables, the slot sets none of ``THREAD_VARIABLES``."""
 
-_OF_OTHER_PROCESS = frozenset(
+_NOT_INHERITED = frozenset(
     b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
     INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
     WATCHDOG_PID WATCHDOG_USEC""".split()
@@ -60,7 +60,7 @@ _JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
 _GPU_ORDER = capacity.GPU_ORDER.encode()
 _GPU_VARIABLES = frozenset(map(str.encode, capacity.GPU_VARIABLES))
 
-_COUNT_EVERY_MS = 10_000
+_RECOUNT_INTERVAL_MS = 10_000
 
 
 class ThreadBudget:
@@ -69,19 +69,19 @@ class ThreadBudget:
     def __init__(self) -> None:
         self._core_count = capacity.cores()
         self._slot_count = 0
-        self._count_again_ms = 0
+        self._recount_at_ms = 0
 
     def threads_for(self, slots: int) -> int:
         """Return how many threads an attempt should start that occupies this many slots."""
         now_ms = syscalls.boottime_ms()
-        if now_ms >= self._count_again_ms:
+        if now_ms >= self._recount_at_ms:
             self._slot_count = max(1, syscalls.count_slots())
-            self._count_again_ms = now_ms + _COUNT_EVERY_MS
+            self._recount_at_ms = now_ms + _RECOUNT_INTERVAL_MS
         return max(1, self._core_count * slots // self._slot_count)
 
 
 @cache
-def _limit_numbers() -> dict[str, int]:
+def _rlimits_by_name() -> dict[str, int]:
     names = (name for name in dir(resource) if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME")
     return {name: getattr(resource, name) for name in names}
 
@@ -106,25 +106,25 @@ class Launch:
     def __init__(
         self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
     ) -> None:
-        found = surroundings.read(request.env, request.surroundings, context.input)
+        runtime = surroundings.read(request.env, request.surroundings, context.input)
         if not request.allows_code:
-            request, found = _without_code(request, found)
+            request, runtime = _strip_code(request, runtime)
         self.request = request
         self.context = context
-        self.found = found
-        sent = found.env if found is not None else {}
-        self.env: dict[bytes, bytes] = dict(node_env if found is None else found.environment(node_env))
-        for stale in self.env.keys() & _OF_OTHER_PROCESS:
+        self.runtime = runtime
+        submitter_env = runtime.env if runtime is not None else {}
+        self.env: dict[bytes, bytes] = dict(node_env if runtime is None else runtime.environment(node_env))
+        for stale in self.env.keys() & _NOT_INHERITED:
             if stale.decode() not in request.env:  # these are the names that the user has set with --env
                 del self.env[stale]
         for flags in self.env.keys() & _MAKE_FLAGS:
             self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
         # Output goes to a pipe. Python would keep it until it has 8 KiB, and `raftctl logs -f` would show nothing.
         self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
-        for name, value in request.environment(sent).items():
+        for name, value in request.environment(submitter_env).items():
             self.env[os.fsencode(name)] = os.fsencode(value)
-        if self.env.keys().isdisjoint(_encoded_relatives()):
-            self.env.update(dict.fromkeys(map(str.encode, THREADS), b"%d" % threads))
+        if self.env.keys().isdisjoint(_encoded_thread_overrides()):
+            self.env.update(dict.fromkeys(map(str.encode, THREAD_VARIABLES), b"%d" % threads))
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
 
@@ -148,45 +148,45 @@ class Launch:
         Raises:
             TaskFailed: the task requires a directory that this node does not have.
         """
-        return None if self.found is None else self.found.directory()
+        return None if self.runtime is None else self.runtime.directory()
 
     def recode(self, text: str) -> str:
         """Return a path or an argument of the task so that it has the same bytes as in the submitter's locale."""
-        return from_utf8(text) if self.found is None else self.found.recode(from_utf8(text))
+        return from_utf8(text) if self.runtime is None else self.runtime.recode(from_utf8(text))
 
     @property
     def umask(self) -> int | None:
         """The umask of the submitter; None for that of the node."""
-        return None if self.found is None else self.found.umask
+        return None if self.runtime is None else self.runtime.umask
 
     def limits(self) -> dict[int, tuple[int, int]]:
         """Return the resource limits of the submitter: (soft, hard) by number.
 
         Only root can raise a hard limit. For other users, they are reduced to what this process may set.
         """
-        found = {}
-        for name, (soft, hard) in ({} if self.found is None else self.found.limits).items():
-            number = _limit_numbers().get(name)
+        rlimits = {}
+        for name, (soft, hard) in ({} if self.runtime is None else self.runtime.limits).items():
+            number = _rlimits_by_name().get(name)
             if number is not None:  # None: the submitter runs another operating system
-                top = hard if os.geteuid() == 0 else lower(hard, resource.getrlimit(number)[1])
-                found[number] = (lower(soft, top), top)
-        return found
+                ceiling = hard if os.geteuid() == 0 else min_rlimit(hard, resource.getrlimit(number)[1])
+                rlimits[number] = (min_rlimit(soft, ceiling), ceiling)
+        return rlimits
 
 
 def with_gpus(
     env: dict[bytes, bytes], request: RunRequest, node_env: dict[bytes, bytes]
 ) -> dict[bytes, bytes]:
     """Return these variables, changed so that a process sees only the GPUs of an attempt."""
-    changed = {name: value for name, value in env.items() if name not in _GPU_VARIABLES}
-    changed[request.gpu_variable.encode()] = ",".join(request.gpus).encode()
+    gpu_env = {name: value for name, value in env.items() if name not in _GPU_VARIABLES}
+    gpu_env[request.gpu_variable.encode()] = ",".join(request.gpus).encode()
     if request.gpu_variable == capacity.NVIDIA and capacity.NVIDIA.encode() not in node_env:
-        changed[_GPU_ORDER] = b"PCI_BUS_ID"  # as nvidia-smi counts; CUDA would begin with the fastest GPU
+        gpu_env[_GPU_ORDER] = b"PCI_BUS_ID"  # as nvidia-smi counts; CUDA would begin with the fastest GPU
     elif _GPU_ORDER in node_env:  # with the order of its submitter, GPU 0 could be GPU 1 of other tasks
-        changed[_GPU_ORDER] = node_env[_GPU_ORDER]
-    return changed
+        gpu_env[_GPU_ORDER] = node_env[_GPU_ORDER]
+    return gpu_env
 
 
-def _without_code(request: RunRequest, found: Surroundings | None) -> tuple[RunRequest, Surroundings | None]:
+def _strip_code(request: RunRequest, runtime: Surroundings | None) -> tuple[RunRequest, Surroundings | None]:
     """Leave out all with which a submitter could run code in a task of any kind: modules, pickles and variables.
 
     Only the kinds of other packages keep their variables. They can refuse them (``TaskKind.env``).
@@ -195,10 +195,10 @@ def _without_code(request: RunRequest, found: Surroundings | None) -> tuple[RunR
         raise TaskFailed("this node cannot install a project, because it allows neither shell nor python")
     if request.kind in builtin.KINDS:
         return replace(request, env={}), None
-    return request, None if found is None else Surroundings(env=found.env, with_node_env=True)
+    return request, None if runtime is None else Surroundings(env=runtime.env, with_node_env=True)
 
 
-_OF_PLACE = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
+_LOCALE_VARIABLES = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
 """The variables for the time zone and for the encoding of text."""
 
 
@@ -216,25 +216,25 @@ class Environment:
         # This is faster than os.environ itself, which decodes every value that it returns.
         self._data: dict[bytes, bytes] = vars(os.environ)["_data"]
         self.original = dict(self._data)
-        self._place = tuple([self._data.get(name) for name in _OF_PLACE])
+        self._locale_values = tuple([self._data.get(name) for name in _LOCALE_VARIABLES])
 
-    def set(self, wanted: dict[bytes, bytes]) -> None:
+    def set(self, env: dict[bytes, bytes]) -> None:
         """Set these variables, and remove all others."""
         os.environ = self._environ  # noqa:B003  # a task may have replaced the object
         data = self._data
         get = data.get
         # Most values are the same objects as for the previous attempt of the program.
-        for name in [name for name, value in wanted.items() if get(name) is not value]:
-            os.putenv(name, wanted[name])
-            data[name] = wanted[name]
-        if len(data) > len(wanted):
-            for name in data.keys() - wanted.keys():
+        for name in [name for name, value in env.items() if get(name) is not value]:
+            os.putenv(name, env[name])
+            data[name] = env[name]
+        if len(data) > len(env):
+            for name in data.keys() - env.keys():
                 os.unsetenv(name)
                 del data[name]
-        place = tuple([data.get(name) for name in _OF_PLACE])
-        if place != self._place:
+        locale_values = tuple([data.get(name) for name in _LOCALE_VARIABLES])
+        if locale_values != self._locale_values:
             # Python and the C library read these variables only at the start of a process.
-            self._place = place
+            self._locale_values = locale_values
             time.tzset()
             with suppress(locale.Error):  # this machine does not have the language
                 locale.setlocale(locale.LC_CTYPE, "")
@@ -247,11 +247,11 @@ def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
 
 
 @cache
-def _encoded_relatives() -> tuple[bytes, ...]:
-    return tuple(name.encode() for name in _RELATIVES)
+def _encoded_thread_overrides() -> tuple[bytes, ...]:
+    return tuple(name.encode() for name in _THREAD_OVERRIDES)
 
 
-def lower(first: int, second: int) -> int:
+def min_rlimit(first: int, second: int) -> int:
     """Return the lower one of two resource limits."""
     if resource.RLIM_INFINITY in (first, second):
         return second if first == resource.RLIM_INFINITY else first

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from raftd.slot.launch import Launch
 from raftd.tasks.context import TaskFailed
 
-COPY_EVERY_MS = 100
+COPY_INTERVAL_MS = 100
 _COPY_BYTES = 1024 * 1024
 
 
@@ -73,7 +73,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
 
 
 def _create(path: str, umask: int | None) -> int:
-    own_umask = None if umask is None else os.umask(umask)
+    previous_umask = None if umask is None else os.umask(umask)
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         # With O_APPEND, stdout and stderr can be the same file.
@@ -81,5 +81,5 @@ def _create(path: str, umask: int | None) -> int:
     except OSError as error:
         raise TaskFailed(f"the output cannot be written to {path!r}: {error.strerror}") from None
     finally:
-        if own_umask is not None:
-            os.umask(own_umask)
+        if previous_umask is not None:
+            os.umask(previous_umask)

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from raftd.base.measured import Usage
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
-from raftd.slot.children import Children
+from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
     LEASE_EXPIRED,
     Channel,
@@ -48,12 +48,12 @@ from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.launch import Environment, Launch, ThreadBudget
 from raftd.slot.programs import (
     BuildFailed,
-    Programs,
-    start_failure,
+    ProgramRunner,
+    describe_spawn_error,
     usage_monitor,
 )
 from raftd.slot.resource_limits import USAGE_CHECK_MS, ResourceLimits, describe_status, is_sigkill
-from raftd.slot.stdio import OwnDescriptor, has_unread_output, open_placeholders, set_up_stdio
+from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
@@ -89,11 +89,11 @@ class Slot:
         self._channel = channel
         self._queue = queue
         self._run_dir = run_dir
-        self._children = Children(supervisor)
+        self._children = ChildReaper(supervisor)
         self._link = AttemptLink(channel, run_dir)
-        self._programs = Programs(self._link, self._children)
+        self._programs = ProgramRunner(self._link, self._children)
         self._environment = Environment()
-        self._machine = ThreadBudget()
+        self._thread_budget = ThreadBudget()
         self._interpreters = InterpreterPool(
             self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment, is_added
         )
@@ -108,7 +108,7 @@ class Slot:
 
     def _next_request(self) -> RunRequest:
         while True:
-            self._interpreters.end_old()
+            self._interpreters.evict_idle()
             if self._children.wait([self._queue.fileno()], self._interpreters.timeout_ms()):
                 try:
                     request = take_request(self._queue, self._channel, wait=False)
@@ -134,33 +134,33 @@ class Slot:
             self._report(self._run_program(kind.program(request.args), request))
             return None
         process = self._interpreters.find(request)
-        if process is not None and self._children.has_ended(process.pid):
+        if process is not None and self._children.has_exited(process.pid):
             self._interpreters.remove(process)
             process = None
         if process is None:
-            threads = self._machine.threads_for(request.slots)
-            started = self._try(request, lambda launch: self._interpreters.start(launch, threads))
-            if isinstance(started, EndReport):
-                self._report(started)
+            threads = self._thread_budget.threads_for(request.slots)
+            result = self._try_launch(request, lambda launch: self._interpreters.start(launch, threads))
+            if isinstance(result, EndReport):
+                self._report(result)
                 return None
-            process = started
+            process = result
             # The interpreter itself limits the CPU time of each attempt.
-            self._watch(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
+            self._monitor_usage(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
         # Do not forward the SIGTERM of an earlier attempt. The interpreter itself checks for a pending stop.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
-        return self._follow(process, request)
+        return self._supervise(process, request)
 
-    def _try(self, request: RunRequest, work: Callable[[Launch], T]) -> T | EndReport:
+    def _try_launch(self, request: RunRequest, work: Callable[[Launch], T]) -> T | EndReport:
         """Do some work for an attempt. If it fails, return the report of the attempt's end."""
         outcome: Outcome = "failed"
         try:
             context = self._link.begin(request)
-            threads = self._machine.threads_for(request.slots)
+            threads = self._thread_budget.threads_for(request.slots)
             return work(Launch(request, context, self._environment.original, threads))
-        except BuildFailed as failed:
-            failed.report.reason = f"the packages of the project cannot be installed: {failed.report.reason}"
-            return failed.report
+        except BuildFailed as error:
+            error.report.reason = f"the packages of the project cannot be installed: {error.report.reason}"
+            return error.report
         except NotStarted as error:
             outcome, reason = "not_started", shorten(str(error))
         except TaskCancelled as error:
@@ -170,14 +170,14 @@ class Slot:
         except Exception as error:
             # For example, the program does not exist, or the disk is full. The attempt fails, but the slot must not
             # crash.
-            reason = start_failure(error)
+            reason = describe_spawn_error(error)
         return EndReport(request.token, outcome, reason=reason)
 
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> EndReport:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
             return EndReport(request.token, "not_started", reason=LEASE_EXPIRED)
-        report = self._try(request, lambda launch: self._programs.run(argv, launch))
+        report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
         # Some programs leave their output non-blocking, for example those for Node.js. The next program has the same
         # pipes, and would lose a part of its output.
         for fd in (1, 2):
@@ -188,10 +188,10 @@ class Slot:
         report.started_at_ms, report.ended_at_ms = started_at_ms, syscalls.boottime_ms()
         return report
 
-    def _report(self, report: EndReport, *, of_interpreter: bool = False) -> None:
+    def _report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
         """Report the end of an attempt of which no process is left, and wait until raftd has read its output."""
         # The slot cannot see whether the pipes of an interpreter are empty.
-        report.has_output = report.has_output or of_interpreter or has_unread_output()
+        report.has_output = report.has_output or from_interpreter or has_unread_output()
         if not self._channel.send(report):
             self._children.exit()
         if report.has_output:
@@ -203,10 +203,12 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
-    def _watch(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
+    def _monitor_usage(
+        self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits
+    ) -> None:
         process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
 
-    def _follow(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
+    def _supervise(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
         """Wait until an interpreter gives back the queue.
 
         Args:
@@ -218,7 +220,7 @@ class Slot:
         """
         started_at_ms = syscalls.boottime_ms()
         while True:
-            has_ended = self._children.has_ended(process.pid)
+            has_exited = self._children.has_exited(process.pid)
             frame = process.receive()
             process.was_terminated |= self._children.was_terminated
             match frame:
@@ -230,13 +232,13 @@ class Slot:
                     self._report(self._run_program(frame.argv, request))
                     return None
                 case EndReport():
-                    self._end_call(process, frame)
+                    self._finish_call(process, frame)
                     return None
                 case Isolated():
                     process.is_isolated = True
-                    self._watch(process, request, request.limits)
+                    self._monitor_usage(process, request, request.limits)
                     continue
-            if has_ended:
+            if has_exited:
                 self._report_crash(process, request)
                 return None
             if self._children.was_terminated:
@@ -245,47 +247,47 @@ class Slot:
                 syscalls.send_signal(
                     (process.pid,), signal.SIGCONT
                 )  # a suspended process handles SIGTERM only then
-            if process.usage is not None and (over := process.usage.exceeded()):
-                report = EndReport(request.token, "failed", over, started_at_ms=started_at_ms)
+            if process.usage is not None and (violation := process.usage.exceeded()):
+                report = EndReport(request.token, "failed", violation, started_at_ms=started_at_ms)
                 report.ended_at_ms = syscalls.boottime_ms()
-                self._end_call(process, report)
+                self._finish_call(process, report)
                 return None
             timeout_ms = None if process.usage is None else USAGE_CHECK_MS
             self._children.wait([process.channel.fileno()], timeout_ms)
 
-    def _end_call(self, process: InterpreterProcess, report: EndReport) -> None:
+    def _finish_call(self, process: InterpreterProcess, report: EndReport) -> None:
         """Report the end of an attempt in an interpreter, with what it has used. Keep or end the interpreter."""
         report.sigterm = process.was_terminated
         if process.usage is not None:
-            over, used = process.usage.end_call(process.pid)
+            violation, used = process.usage.finish_call(process.pid)
             report.measured = replace(report.measured, usage=Usage(*used))
-            if over and report.outcome == "succeeded":
-                report.outcome, report.reason, report.output_files = "failed", over, {}
+            if violation and report.outcome == "succeeded":
+                report.outcome, report.reason, report.output_files = "failed", violation, {}
                 if report.result == "file":
                     os.unlink(report.path)
                 report.result = "none"
-            if over:
+            if violation:
                 report.interpreter = None
         if report.interpreter is None:
             self._interpreters.remove(process)
         else:
             self._interpreters.set_idle(process)
-        self._report(report, of_interpreter=report.interpreter is None)
+        self._report(report, from_interpreter=report.interpreter is None)
 
     def _report_crash(self, process: InterpreterProcess, request: RunRequest) -> None:
         """Tell raftd that an interpreter has ended while it had the queue."""
-        status = self._children.status_of(process.pid)
-        report = read_report(process.own_dir)
+        status = self._children.pop_status(process.pid)
+        report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
         if report is None and process.is_isolated:
             reason = describe_status(status, request.limits) or "ended without a result"
-            is_plain = reason == describe_status(status)
+            only_status = reason == describe_status(status)
             report = EndReport(
-                request.token, "failed", reason=reason, only_status=is_plain, sigkill=is_sigkill(status)
+                request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)
             )
         if report is not None:
             report.sigterm = process.was_terminated
-            self._report(report, of_interpreter=True)
+            self._report(report, from_interpreter=True)
         else:
             self._channel.send(ProcessExited(status))
             self._wait_for_raftd()
@@ -311,8 +313,8 @@ def main(arguments: list[str]) -> None:
     of ``PYTHONHASHSEED`` on this node. The socket to raftd, the lock and the queue are the descriptors ``SOCKET_FD``,
     ``LOCK_FD`` and ``QUEUE_FD``.
     """
-    serial, nice, supervisor, is_added, counts_sleep, hash_seed, work = arguments
-    if not int(counts_sleep):
+    serial, nice, supervisor, is_added, with_suspend, hash_seed, work = arguments
+    if not int(with_suspend):
         syscalls.exclude_suspend()
     enter_session(int(nice))
     syscalls.set_process_name(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
@@ -328,7 +330,7 @@ def main(arguments: list[str]) -> None:
     channel = Channel(SOCKET_FD)
     # Programs that a task starts must not inherit the supervisor's lock. They may live a moment longer than the slot,
     # and the next supervisor can start only when the lock is free.
-    lock = OwnDescriptor(LOCK_FD)
+    lock = ReservedFd(LOCK_FD)
     queue = QueueReader(QUEUE_FD)
     open_placeholders(SOCKET_FD, LOCK_FD, QUEUE_FD)
     slot = Slot(channel, queue, lock.fd, run_dir, int(supervisor), bool(int(is_added)))

@@ -24,14 +24,14 @@ def exit_normally() -> None:
     ctypes.pythonapi.Py_Exit(0)
 
 
-def last_handler() -> None:
+def final_cleanup() -> None:
     """Flush what the exit handlers of tasks have written, and kill the processes that they have left."""
     _flush_files()
-    refused: set[int] = set()
+    denied: set[int] = set()
     while syscalls.own_children() and (
-        left := syscalls.descendants((os.getpid(),), syscalls.process_table()) - refused
+        survivors := syscalls.descendants((os.getpid(),), syscalls.process_table()) - denied
     ):
-        refused |= syscalls.send_signal(left, signal.SIGKILL)
+        denied |= syscalls.send_signal(survivors, signal.SIGKILL)
         time.sleep(syscalls.EXIT_POLL_S)
 
 

@@ -44,38 +44,38 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
         name: the module.
         path: ``sys.path`` of raftd.
         project_path: the directories with the project's own modules. If there are none, the caller must call
-            ``leave_packages`` later.
+            ``hide_node_packages`` later.
         keep_path: whether ``path`` stays at the end of ``sys.path``.
     """
-    theirs = sys.path[:]
+    original_path = sys.path[:]
     # Packages must come from `path`, but the standard library from this interpreter, which may be another one.
-    sys.path[:] = [one for one in theirs if not one.endswith("-packages")] + list(path)
-    found = import_module(name)
+    sys.path[:] = [entry for entry in original_path if not entry.endswith("-packages")] + list(path)
+    module = import_module(name)
     import_node_sdk()
     import_module("raftd.tasks.pickles")  # it finds cloudpickle
     import_module("raftd.tasks.cipher")  # it finds cryptography
-    sys.path[:] = [*project_path, *theirs, *(path if keep_path else ())]
+    sys.path[:] = [*project_path, *original_path, *(path if keep_path else ())]
     if project_path:
-        leave_packages()
-    return found
+        hide_node_packages()
+    return module
 
 
-def leave_packages() -> None:
+def hide_node_packages() -> None:
     """Let the next imports find packages in ``sys.path``, even if raftd has loaded the same packages from elsewhere.
 
     Call this at most once, after ``sys.path`` was changed to that of the user's program.
     """
     loaded = {_package(module) for module in sys.modules}.difference(_RAFTD, sys.stdlib_module_names)
-    replaced = {package for package in loaded if _is_replaced(package)}
-    if replaced:
-        sys.meta_path.insert(0, _Finder(replaced))
+    shadowed = {package for package in loaded if _is_shadowed(package)}
+    if shadowed:
+        sys.meta_path.insert(0, _Finder(shadowed))
 
 
 def _package(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _is_replaced(package: str) -> bool:
+def _is_shadowed(package: str) -> bool:
     """Return whether another version of a package comes first in ``sys.path``."""
     spec = PathFinder.find_spec(package)
     return spec is not None and spec.origin != getattr(sys.modules[package], "__file__", None)
@@ -86,10 +86,10 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
 
     def __init__(self, packages: set[str]) -> None:
         self._packages = packages
-        self._kept = self._take()
+        self._node_modules = self._pop_modules()
         self._is_importing = False
 
-    def _take(self) -> dict[str, ModuleType]:
+    def _pop_modules(self) -> dict[str, ModuleType]:
         """Remove the packages from ``sys.modules``, and return their modules."""
         return {name: sys.modules.pop(name) for name in [*sys.modules] if _package(name) in self._packages}
 
@@ -103,20 +103,20 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
         return spec
 
     @contextmanager
-    def use_kept(self) -> Iterator[None]:
+    def use_node_packages(self) -> Iterator[None]:
         """Make imports find the packages of raftd instead of those of the project."""
         if self._is_importing:  # a module of raftd imports another one
             yield
             return
-        theirs = self._take()
-        sys.modules.update(self._kept)
+        project_modules = self._pop_modules()
+        sys.modules.update(self._node_modules)
         self._is_importing = True
         try:
             yield
         finally:
             self._is_importing = False
-            self._kept = self._take()
-            sys.modules.update(theirs)
+            self._node_modules = self._pop_modules()
+            sys.modules.update(project_modules)
 
 
 class _Loader(SourceFileLoader):
@@ -128,5 +128,5 @@ class _Loader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         """See ``importlib.abc.Loader.exec_module``."""
-        with self._finder.use_kept():
+        with self._finder.use_node_packages():
             super().exec_module(module)

@@ -21,10 +21,10 @@ from raftd.base.measured import Measured, Usage
 from raftd.scheduler.state.file_names import PROJECT, SHELL_VARIABLE, from_utf8
 from raftd.slot import syscalls
 from raftd.slot.attempt_link import AttemptLink
-from raftd.slot.children import Children
+from raftd.slot.children import ChildReaper
 from raftd.slot.frames import EndReport, describe_error, shorten
-from raftd.slot.launch import Launch, lower, set_limits
-from raftd.slot.log_files import COPY_EVERY_MS, LogFiles, open_log_files
+from raftd.slot.launch import Launch, min_rlimit, set_limits
+from raftd.slot.log_files import COPY_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
     USAGE_CHECK_MS,
     ResourceLimits,
@@ -43,7 +43,7 @@ _INTERRUPTED_WAIT_MS = 500
 _NO_FILES = LogFiles({})
 
 
-class Programs:
+class ProgramRunner:
     """Runs the programs of a slot, one after the other.
 
     Args:
@@ -51,10 +51,10 @@ class Programs:
         children: the child processes of the slot.
     """
 
-    def __init__(self, link: AttemptLink, children: Children) -> None:
+    def __init__(self, link: AttemptLink, children: ChildReaper) -> None:
         self._link = link
         self._children = children
-        self._submitted: object = None
+        self._submitter_limits: object = None
         """The limits that the submitter of the last program has sent."""
         self._limits: Mapping[int, tuple[int, int]] = {}
         """Those of them that this slot itself does not have."""
@@ -79,21 +79,23 @@ class Programs:
                 if directory:
                     return self.execute(argv, launch, directory, logs=logs)
                 workdir = self._link.make_workdir()
-                return _note_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
+                return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
         workdir = self._link.make_workdir()
         if context.files or request.outputs:
             directory = None
             context.files.write_to(workdir)
         else:
             directory = launch.directory()
-        with ExitStack() as until:
-            logs = until.enter_context(open_log_files(launch, directory))
-            variables = self.enter_project(launch, workdir, until) if PROJECT in request.files else {}
+        with ExitStack() as stack:
+            logs = stack.enter_context(open_log_files(launch, directory))
+            variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
             if request.outputs:
                 context.files.note_old(request.outputs, workdir)
             elif not directory:
-                old = set(visible_files(workdir))
-                return _note_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, old)
+                existing = set(visible_files(workdir))
+                return _flag_new_files(
+                    self.execute(argv, launch, workdir, variables, logs), workdir, existing
+                )
             report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
@@ -109,7 +111,7 @@ class Programs:
             report.output_files = context.output_files
         return report
 
-    def enter_project(self, launch: Launch, directory: Path, until: ExitStack) -> dict[str, str]:
+    def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:
         """Return the environment variables with which programs use the packages of a Python project.
 
         If this node does not have the packages yet, install them first.
@@ -137,7 +139,7 @@ class Programs:
                 print(f"raftd: {report.killed}", file=sys.stderr)
 
         cache = self._link.run_dir.parent.parent / "environments"
-        variables = until.enter_context(projects.environment(cache, directory, uv, build))
+        variables = stack.enter_context(projects.environment(cache, directory, uv, build))
         path = os.pathsep.join((f"{variables['VIRTUAL_ENV']}/bin", search_path(launch.env)))
         return variables | {"PATH": path}
 
@@ -157,11 +159,11 @@ class Programs:
         """
         request, children = launch.request, self._children
         limits = request.limits
-        further = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
-        env = launch.env_in(str(directory)) | further
+        extra_env = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
+        env = launch.env_in(str(directory)) | extra_env
         path = search_path(env)
         children.was_terminated = False
-        children.count_from_zero()
+        children.reset_usage()
         with hangup_pipe() as pipe, open_payload(request.payload, launch.context.payload_file) as stdin:
             try:
                 child = subprocess.Popen(
@@ -186,32 +188,32 @@ class Programs:
             child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
             try:
                 usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
-                over = self._wait_for(child.pid, usage, logs)
-                status = children.status_of(child.pid)
-                if over:  # the limit kills all processes, so do not name those that happen to die last
+                violation = self._wait_for(child.pid, usage, logs)
+                status = children.pop_status(child.pid)
+                if violation:  # the limit kills all processes, so do not name those that happen to die last
                     children.kill_others()
                 is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
                 wait_ms = _INTERRUPTED_WAIT_MS if is_interrupted else request.leftover_wait_ms
                 if self._link.stopped:  # a shell ends at once, while its child may write a checkpoint
                     wait_ms += request.grace_ms
-                over = self._wait_for_leftovers(child.pid, usage, wait_ms) or over
+                violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
             finally:
                 killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
-        reason = over or describe_status(status, limits)
+        reason = violation or describe_status(status, limits)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
             request.token,
             "succeeded",
             result="stdout",
             sigterm=children.was_terminated or status == signal.SIGTERM,
-            sigkill=not over and is_sigkill(status),
+            sigkill=not violation and is_sigkill(status),
             killed=_describe_killed(killed),
             measured=Measured(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
         )
         if reason:
             only_status = reason == describe_status(status)
-            if only_status and (fault := diagnose_script(argv, str(directory), path)):
-                reason, only_status = shorten(f"{reason}: {fault}"), False
+            if only_status and (problem := diagnose_script(argv, str(directory), path)):
+                reason, only_status = shorten(f"{reason}: {problem}"), False
             report.outcome, report.result = "failed", "none"
             report.reason, report.only_status = reason, only_status
         return report
@@ -221,31 +223,33 @@ class Programs:
 
         It is None if the program gets those of the slot. Then Python can start it without copying the slot's memory.
         """
-        submitted = None if launch.found is None else launch.found.limits
-        if submitted is not self._submitted:  # most programs have the same submitter as the previous one
+        submitted = None if launch.runtime is None else launch.runtime.limits
+        if (
+            submitted is not self._submitter_limits
+        ):  # most programs have the same submitter as the previous one
             limits = launch.limits().items()
-            self._limits = {number: pair for number, pair in limits if pair != resource.getrlimit(number)}
-            self._submitted = submitted
-        wanted = dict(self._limits)
+            self._limits = {rlimit: pair for rlimit, pair in limits if pair != resource.getrlimit(rlimit)}
+            self._submitter_limits = submitted
+        rlimits = dict(self._limits)
         if file_bytes := launch.request.limits.file_bytes:
-            soft, hard = wanted.get(resource.RLIMIT_FSIZE) or resource.getrlimit(resource.RLIMIT_FSIZE)
-            wanted[resource.RLIMIT_FSIZE] = (lower(file_bytes, soft), hard)
-        return partial(set_limits, wanted) if wanted else None
+            soft, hard = rlimits.get(resource.RLIMIT_FSIZE) or resource.getrlimit(resource.RLIMIT_FSIZE)
+            rlimits[resource.RLIMIT_FSIZE] = (min_rlimit(file_bytes, soft), hard)
+        return partial(set_limits, rlimits) if rlimits else None
 
     def _wait_for(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
         """Wait until a program has ended, and pass on stops. Return the error text if it has exceeded a limit."""
-        over = ""
-        self._pass_on_requests(pid)  # a stop may have arrived together with the attempt
-        while not self._children.has_ended(pid):
-            if usage is not None and (over := over or usage.exceeded()):
+        violation = ""
+        self._forward_signals(pid)  # a stop may have arrived together with the attempt
+        while not self._children.has_exited(pid):
+            if usage is not None and (violation := violation or usage.exceeded()):
                 # Repeat this until no process is left, because processes may fork.
                 self._signal_all(signal.SIGKILL)
             if logs.descriptors:
-                self._receive(0 if logs.copy() else COPY_EVERY_MS)
+                self._receive(0 if logs.copy() else COPY_INTERVAL_MS)
             else:
                 self._receive(None if usage is None else USAGE_CHECK_MS)
-            self._pass_on_requests(pid)
-        return over
+            self._forward_signals(pid)
+        return violation
 
     def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> str:
         """Wait for the processes that an ended program has left, such as the gzip of ``tee >(gzip > all.gz)``.
@@ -254,14 +258,14 @@ class Programs:
             The error text if a stop, a signal or a limit has ended the wait. The attempt must not succeed then, because
             these processes may not have written everything.
         """
-        end_ms = syscalls.boottime_ms() + wait_ms
-        while self._children.has_others() and syscalls.boottime_ms() < end_ms:
+        deadline_ms = syscalls.boottime_ms() + wait_ms
+        while self._children.has_others() and syscalls.boottime_ms() < deadline_ms:
             self._receive(USAGE_CHECK_MS)
-            self._children.has_ended(pid)  # this reaps all children that have ended
+            self._children.has_exited(pid)  # this reaps all children that have ended
             if self._link.take_stop() or self._link.take_signals():
                 return "interrupted after the program had ended"
-            if usage is not None and (over := usage.exceeded()):
-                return over
+            if usage is not None and (violation := usage.exceeded()):
+                return violation
         return ""
 
     def _receive(self, timeout_ms: int | None) -> None:
@@ -270,18 +274,18 @@ class Programs:
         if self._children.wait([channel.fileno()], timeout_ms) and not channel.receive():
             self._children.exit()  # raftd has ended
 
-    def _pass_on_requests(self, pid: int) -> None:
+    def _forward_signals(self, pid: int) -> None:
         """Pass on signals to the process group of a program, as a terminal does, and stops to all processes."""
-        for number in self._link.take_signals():
-            syscalls.send_signal((-pid,), signal.Signals(number))
+        for signum in self._link.take_signals():
+            syscalls.send_signal((-pid,), signal.Signals(signum))
         if self._link.take_stop():
             self._signal_all(signal.SIGTERM)
             self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
 
-    def _signal_all(self, number: signal.Signals) -> None:
+    def _signal_all(self, signum: signal.Signals) -> None:
         table = syscalls.process_table()
         roots = self._children.others(table)
-        syscalls.send_signal(roots | syscalls.descendants(roots, table), number)
+        syscalls.send_signal(roots | syscalls.descendants(roots, table), signum)
 
 
 class BuildFailed(Exception):
@@ -292,17 +296,17 @@ class BuildFailed(Exception):
         self.report = report
 
 
-def _note_new_files(report: EndReport, workdir: Path, old: set[str]) -> EndReport:
+def _flag_new_files(report: EndReport, workdir: Path, existing: set[str]) -> EndReport:
     """Add to the report whether a program has left new files in its directory, which is going to be deleted."""
-    if report.outcome == "succeeded" and not old.issuperset(visible_files(workdir)):
+    if report.outcome == "succeeded" and not existing.issuperset(visible_files(workdir)):
         report.measured = replace(report.measured, files_deleted=True)
     return report
 
 
 def _describe_killed(names: Mapping[int, str]) -> str:
     """Name killed processes in one line. Their arguments are left out, because they may contain passwords."""
-    listed = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
-    return listed and shorten(f"killed what the program had left running: {listed}")
+    summary = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
+    return summary and shorten(f"killed what the program had left running: {summary}")
 
 
 def search_path(env: Mapping[bytes, bytes]) -> str:
@@ -355,17 +359,20 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
 
 def usage_monitor(
     limits: ResourceLimits,
-    asked_bytes: int,
+    requested_bytes: int,
     find_roots: Callable[[Mapping[int, int]], set[int]],
     reaped_ms: Callable[[], int] = lambda: 0,
 ) -> UsageMonitor | None:
     """Return a ``UsageMonitor``; None if there is nothing to check, or on systems without /proc."""
-    if not (asked_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes) or not syscalls.LINUX:
+    if (
+        not (requested_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes)
+        or not syscalls.LINUX
+    ):
         return None
-    return UsageMonitor(limits, asked_bytes, find_roots, reaped_ms)
+    return UsageMonitor(limits, requested_bytes, find_roots, reaped_ms)
 
 
-def start_failure(error: Exception) -> str:
+def describe_spawn_error(error: Exception) -> str:
     """Return why an attempt could not start a process, if the reason is not the file of the program."""
     if isinstance(error, OSError) and error.errno == errno.E2BIG:
         return "an argument or environment variable is too long for this system; use an input file instead"

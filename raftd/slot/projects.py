@@ -35,15 +35,15 @@ from raftd.tasks.context import TaskFailed
 MAX_ENVIRONMENTS = 10
 """The number of environments that a node keeps. If there are more, it deletes the least recently used ones."""
 
-_UV = {"UV_NO_WRAP": "1"}
+_UV_ENV = {"UV_NO_WRAP": "1"}
 """Keep each error of uv on one line: the last line is shown as the reason why the task has failed."""
 
 _SDK, _SDK_DIR = "raft-scheduler", Path(__file__).parents[2]
 """A project that needs this package gets the node's. No index has it, and its wheel is on the submitter's machine."""
 
-_NAMES_SDK = re.compile(rb"^[^#\n]*\braft[-_]scheduler\b", re.MULTILINE | re.IGNORECASE)
+_SDK_REQUIREMENT = re.compile(rb"^[^#\n]*\braft[-_]scheduler\b", re.MULTILINE | re.IGNORECASE)
 
-_LISTS = (
+_MANIFESTS = (
     "uv.lock",
     "uv.toml",
     ".python-version",
@@ -53,7 +53,9 @@ _LISTS = (
     "setup.cfg",
 )
 
-_NAMED_FILE = re.compile(r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)")
+_FILE_REFERENCE = re.compile(
+    r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)"
+)
 """A line of requirements: the option that includes a file, if any, and what may be a path."""
 
 # A line with #! cannot name an interpreter whose path is long or has spaces.
@@ -79,9 +81,9 @@ def find_uv(path: str) -> str | None:
     Args:
         path: the task's PATH.
     """
-    installed = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))
-    places = os.path.dirname(sys.executable), path, *os.get_exec_path(), *installed
-    return shutil.which("uv", path=os.pathsep.join(places))
+    install_dirs = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))
+    directories = os.path.dirname(sys.executable), path, *os.get_exec_path(), *install_dirs
+    return shutil.which("uv", path=os.pathsep.join(directories))
 
 
 @contextmanager
@@ -103,37 +105,37 @@ def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[
     with open(f"{directory}.lock", "w") as lock:
         # Keep this lock until the task has ended, so that no other task deletes the environment.
         fcntl.flock(lock, fcntl.LOCK_SH)
-        with open(f"{directory}.build", "w") as building:
-            fcntl.flock(building, fcntl.LOCK_EX)
+        with open(f"{directory}.build", "w") as build_lock:
+            fcntl.flock(build_lock, fcntl.LOCK_EX)
             if not complete.exists():
                 remove_tree(directory)
                 _build(directory, project, uv, run)
                 complete.touch()
         os.utime(complete)
-        _remove_old(cache)
+        _evict_lru(cache)
         local = json.loads((directory / "local").read_bytes())
-        path = os.pathsep.join(str(project / one / below) for one in local for below in ("", "src"))
+        path = os.pathsep.join(str(project / package / subdir) for package in local for subdir in ("", "src"))
         yield {"VIRTUAL_ENV": str(directory), "PYTHONPATH": path}
 
 
 def _inputs(project: Path) -> set[Path]:
     """Return the files that determine the packages of a project: lists, the files that they name, and wheels."""
-    found = {
+    inputs = {
         Path(directory, name)
         for directory, _, names in os.walk(project)
         for name in names
-        if name in _LISTS or name.endswith(".whl")
+        if name in _MANIFESTS or name.endswith(".whl")
     }
-    lists = [project / "requirements.txt"]
-    for file in filter(os.path.isfile, lists):  # the loop appends to the list
+    manifests = [project / "requirements.txt"]
+    for file in filter(os.path.isfile, manifests):  # the loop appends to the list
         data = file.read_bytes()
         text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
-        for line in filter(None, map(_NAMED_FILE.match, re.sub(r"\\\r?\n", "", text).splitlines())):
-            named = Path(os.path.normpath((file.parent if line[1] else project) / line[2].strip(" \t'\"")))
-            found.add(named)
-            if line[1] and named not in lists:
-                lists.append(named)
-    return set(filter(os.path.isfile, found))
+        for line in filter(None, map(_FILE_REFERENCE.match, re.sub(r"\\\r?\n", "", text).splitlines())):
+            path = Path(os.path.normpath((file.parent if line[1] else project) / line[2].strip(" \t'\"")))
+            inputs.add(path)
+            if line[1] and path not in manifests:
+                manifests.append(path)
+    return set(filter(os.path.isfile, inputs))
 
 
 def _digest(project: Path) -> str:
@@ -146,21 +148,21 @@ def _digest(project: Path) -> str:
     return digest.hexdigest()[:32]
 
 
-def _python_choice(project: Path) -> dict[str, str]:
+def _select_python(project: Path) -> dict[str, str]:
     """Return the variables with which uv takes the Python of raftd, unless the project may need another one."""
     interpreter: str = getattr(sys, "_base_executable", sys.executable)
-    choice = {"PATH": os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))}
-    declared = _read_toml(project, "uv.lock") or _read_toml(project, "pyproject.toml").get("project", {})
-    least = re.fullmatch(r">= *3\.(\d+)", str(declared.get("requires-python", ">=3.0")))
-    if least and int(least[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
-        choice["UV_PYTHON"] = interpreter  # on the PATH, uv finds /usr/bin/python3 before /usr/bin/python3.12
-    return choice
+    env = {"PATH": os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))}
+    metadata = _read_toml(project, "uv.lock") or _read_toml(project, "pyproject.toml").get("project", {})
+    minimum = re.fullmatch(r">= *3\.(\d+)", str(metadata.get("requires-python", ">=3.0")))
+    if minimum and int(minimum[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
+        env["UV_PYTHON"] = interpreter  # on the PATH, uv finds /usr/bin/python3 before /usr/bin/python3.12
+    return env
 
 
 def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
     """Install the packages that the project needs, and launchers for the scripts of its local packages."""
     needs_sdk = any(
-        _NAMES_SDK.search(file.read_bytes()) for file in _inputs(project) if file.suffix != ".whl"
+        _SDK_REQUIREMENT.search(file.read_bytes()) for file in _inputs(project) if file.suffix != ".whl"
     )
     if (project / "uv.lock").exists():
         local = _install_locked(directory, project, uv, run)
@@ -172,9 +174,9 @@ def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
         for name in ("raftd", "raftctl"):
             (packages / name).symlink_to(_SDK_DIR / name)
     python = shlex.quote(str(directory / "bin" / "python"))
-    for one in reversed(local):  # the project's own script replaces another one with its name
-        declared = _read_toml(project, f"{one}/pyproject.toml").get("project", {})
-        for name, function in (declared.get("gui-scripts", {}) | declared.get("scripts", {})).items():
+    for package in reversed(local):  # the project's own script replaces another one with its name
+        metadata = _read_toml(project, f"{package}/pyproject.toml").get("project", {})
+        for name, function in (metadata.get("gui-scripts", {}) | metadata.get("scripts", {})).items():
             launcher = directory / "bin" / os.path.basename(name)
             launcher.unlink(missing_ok=True)  # it may be a link to a file outside of the environment
             launcher.write_text(_LAUNCHER.format(python=python, function=re.sub(r"\s|\[.*", "", function)))
@@ -184,43 +186,43 @@ def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
 def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[str]:
     """Install the packages of ``uv.lock``, except the local ones. Return the paths of these."""
     local = {
-        package["name"]: found
+        package["name"]: relative
         for package in _read_toml(project, "uv.lock").get("package", ())
         for kind, path in package.get("source", {}).items()
-        if kind in ("editable", "directory", "virtual") and (found := _local_path(project, path))
+        if kind in ("editable", "directory", "virtual") and (relative := _local_path(project, path))
     }
-    left_out = (f"--no-install-package={name}" for name in (_SDK, *local))
-    sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project", *left_out)
-    run((uv, *sync), _UV | {"UV_PROJECT_ENVIRONMENT": str(directory)} | _python_choice(project))
+    exclusions = (f"--no-install-package={name}" for name in (_SDK, *local))
+    sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project", *exclusions)
+    run((uv, *sync), _UV_ENV | {"UV_PROJECT_ENVIRONMENT": str(directory)} | _select_python(project))
     return list(local.values())
 
 
 def _install_requirements(directory: Path, project: Path, uv: str, run: Run, needs_sdk: bool) -> list[str]:
     """Install the packages of ``requirements.txt``, except the local ones. Return the paths of these."""
-    run((uv, "venv", "--quiet", str(directory)), _UV | _python_choice(project))
-    options, wanted = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
+    run((uv, "venv", "--quiet", str(directory)), _UV_ENV | _select_python(project))
+    options, args = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
     if needs_sdk:
         from importlib.metadata import requires  # not at the top, because it loads slowly
 
         override = directory / "override.txt"
         override.write_text(f"{_SDK}; sys_platform == 'never'")
-        wanted += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits a path at spaces
-    run((uv, "pip", "install", *options, *wanted), _UV)
+        args += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits a path at spaces
+    run((uv, "pip", "install", *options, *args), _UV_ENV)
     # Only uv can tell which packages are local, and what they need. So remove them afterwards (PEP 610).
     local = {
-        origin.parent.name.partition("-")[0]: found
+        origin.parent.name.partition("-")[0]: relative
         for origin in sorted(directory.glob("lib/*/site-packages/*/direct_url.json"))
-        if (found := _local_path(project, unquote(urlsplit(json.loads(origin.read_bytes())["url"]).path)))
+        if (relative := _local_path(project, unquote(urlsplit(json.loads(origin.read_bytes())["url"]).path)))
     }
     if local:
-        run((uv, "pip", "uninstall", *options, *local), _UV)
+        run((uv, "pip", "uninstall", *options, *local), _UV_ENV)
     return list(local.values())
 
 
 def _local_path(project: Path, path: str) -> str:
     """Return a path relative to the project; empty if it is not a directory of the project."""
-    root, found = project.resolve(), (project / path).resolve()
-    return str(found.relative_to(root)) if found.is_relative_to(root) and found.is_dir() else ""
+    root, target = project.resolve(), (project / path).resolve()
+    return str(target.relative_to(root)) if target.is_relative_to(root) and target.is_dir() else ""
 
 
 def _read_toml(project: Path, name: str) -> dict[str, Any]:
@@ -230,7 +232,7 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
         raise TaskFailed(f"{name} of the project is not valid TOML: {error}") from None
 
 
-def _remove_old(cache: Path) -> None:
+def _evict_lru(cache: Path) -> None:
     """Delete the least recently used environments, except those that tasks are using."""
     for complete in sorted(cache.glob("*/complete"), key=_used_at, reverse=True)[MAX_ENVIRONMENTS:]:
         with open(f"{complete.parent}.lock", "w") as lock:

@@ -80,19 +80,19 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def error_for_exception(self, error: BaseException) -> str:
         """Return the error text of the limit that caused this exception, also indirectly; empty if none did."""
         seen: set[int] = set()
-        link: BaseException | None = error
-        while link is not None and id(link) not in seen:
-            seen.add(id(link))
-            if self.file_bytes and isinstance(link, OSError) and link.errno == errno.EFBIG:
+        cause: BaseException | None = error
+        while cause is not None and id(cause) not in seen:
+            seen.add(id(cause))
+            if self.file_bytes and isinstance(cause, OSError) and cause.errno == errno.EFBIG:
                 return self.file_error()
-            link = link.__cause__ or link.__context__
+            cause = cause.__cause__ or cause.__context__
         return ""
 
-    def error_for_signal(self, number: int) -> str:
+    def error_for_signal(self, signum: int) -> str:
         """Return the error text of the limit that explains why this signal killed a process; empty if none does."""
-        if self.cpu_ms and number == signal.SIGXCPU:
+        if self.cpu_ms and signum == signal.SIGXCPU:
             return self.cpu_error()
-        if self.file_bytes and number == signal.SIGXFSZ:
+        if self.file_bytes and signum == signal.SIGXFSZ:
             return self.file_error()
         return ""
 
@@ -101,29 +101,29 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
         A shell exits with status 128 + N if signal N has killed its program.
         """
-        number = status & 0x7F
+        signum = status & 0x7F
         exit_status = status >> 8
-        if not number and exit_status > 128:
-            number = exit_status - 128
-        return self.error_for_signal(number) if number else ""
+        if not signum and exit_status > 128:
+            signum = exit_status - 128
+        return self.error_for_signal(signum) if signum else ""
 
 
 NO_LIMITS = ResourceLimits()
 
 
-def limit_error(limit: int, what: str, setting: str) -> str:
+def limit_error(limit: int, unit: str, setting: str) -> str:
     """Return the error text for an attempt that exceeded a limit."""
-    return f"over this node's limit of {limit} {what} ({setting})"
+    return f"over this node's limit of {limit} {unit} ({setting})"
 
 
-def memory_request_error(used_bytes: int, asked_bytes: int) -> str:
+def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
     """Return the error text for an attempt that used more memory than its task has asked for."""
     from raftd.scheduler.state.resources import MIB, format_memory, rounded_up  # slow to import
 
-    used, asked = format_memory(used_bytes / MIB), format_memory(asked_bytes / MIB)
-    enough = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
-    used = f"more than {used}" if used == asked else used
-    return f"used {used}, asked for {asked}, and may need more; try --mem {enough}"
+    used, requested = format_memory(used_bytes / MIB), format_memory(requested_bytes / MIB)
+    suggested = format_memory(rounded_up(math.ceil(1.25 * used_bytes / MIB)))
+    used = f"more than {used}" if used == requested else used
+    return f"used {used}, asked for {requested}, and may need more; try --mem {suggested}"
 
 
 def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> str:
@@ -136,15 +136,15 @@ def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> s
     code = os.waitstatus_to_exitcode(status)
     if not code:
         return ""
-    words = f"exit status {code}"
+    text = f"exit status {code}"
     if code < 0:
         try:
             name = f" ({signal.Signals(-code).name})"
         except ValueError:
             name = ""
-        words = f"killed by signal {-code}{name}"
-    over = limits.error_for_status(status)
-    return f"{words}: {over}" if over else words
+        text = f"killed by signal {-code}{name}"
+    violation = limits.error_for_status(status)
+    return f"{text}: {violation}" if violation else text
 
 
 def is_sigkill(status: int | None) -> bool:
@@ -174,7 +174,7 @@ class ProcessLimits:
     def __init__(self, limits: ResourceLimits, on_cpu: Callable[[int, FrameType | None], None]) -> None:
         self._limits = limits
         self._on_cpu = on_cpu
-        self._before: dict[int, tuple[int, int]] = {}
+        self._saved: dict[int, tuple[int, int]] = {}
 
     def apply(self) -> None:
         """Apply the limits."""
@@ -195,14 +195,14 @@ class ProcessLimits:
         if self._limits.cpu_ms:
             signal.setitimer(signal.ITIMER_PROF, 0)
             signal.signal(signal.SIGPROF, signal.SIG_IGN)
-        for number in list(self._before):
-            self._restore(number)
+        for rlimit in list(self._saved):
+            self._restore(rlimit)
 
     @contextmanager
     def without_file_limit(self) -> Iterator[None]:
         """Suspend the file size limit while the slot itself writes a file."""
-        held = self._before.get(resource.RLIMIT_FSIZE)
-        if held is None:
+        saved = self._saved.get(resource.RLIMIT_FSIZE)
+        if saved is None:
             yield
             return
         self._restore(resource.RLIMIT_FSIZE)
@@ -211,13 +211,13 @@ class ProcessLimits:
         finally:
             self._lower(resource.RLIMIT_FSIZE, self._limits.file_bytes)
 
-    def _lower(self, number: int, soft: int) -> None:
-        was_soft, hard = self._before[number] = resource.getrlimit(number)
-        bounds = [bound for bound in (was_soft, hard) if bound != resource.RLIM_INFINITY]
-        resource.setrlimit(number, (min([soft, *bounds]), hard))
+    def _lower(self, rlimit: int, soft: int) -> None:
+        old_soft, hard = self._saved[rlimit] = resource.getrlimit(rlimit)
+        bounds = [bound for bound in (old_soft, hard) if bound != resource.RLIM_INFINITY]
+        resource.setrlimit(rlimit, (min([soft, *bounds]), hard))
 
-    def _restore(self, number: int) -> None:
-        resource.setrlimit(number, self._before.pop(number))
+    def _restore(self, rlimit: int) -> None:
+        resource.setrlimit(rlimit, self._saved.pop(rlimit))
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +236,7 @@ class UsageMonitor:
 
     Args:
         limits: the limits of the node.
-        asked_bytes: the memory that the task has asked for, or 0.
+        requested_bytes: the memory that the task has asked for, or 0.
         find_roots: returns the first process of each tree that belongs to the attempt. It gets the process table.
         reaped_ms: returns the CPU time of processes that have ended and that no process in these trees has reaped.
 
@@ -247,56 +247,60 @@ class UsageMonitor:
     def __init__(
         self,
         limits: ResourceLimits,
-        asked_bytes: int,
+        requested_bytes: int,
         find_roots: Callable[[Mapping[int, int]], set[int]],
         reaped_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         self.peak_bytes = 0
         self._limits = limits
-        self._asked_bytes = asked_bytes
-        self._most_bytes = min(asked_bytes or math.inf, limits.memory_bytes or math.inf)
+        self._requested_bytes = requested_bytes
+        self._max_bytes = min(requested_bytes or math.inf, limits.memory_bytes or math.inf)
         self._find_roots = find_roots
         self._reaped_ms = reaped_ms
-        self._cpu_ms = self._taken_ms = 0
+        self._cpu_ms = self._reported_ms = 0
         self._due_s = self._peak_due_s = time.monotonic() + USAGE_CHECK_MS / 1000
 
     def exceeded(self) -> str:
         """Return the error text of the limit that the processes exceed; empty if none, or if no check is due."""
-        begun_s, limits = time.monotonic(), self._limits
-        if begun_s < self._due_s:
+        now_s, limits = time.monotonic(), self._limits
+        if now_s < self._due_s:
             return ""
-        self._due_s = begun_s + USAGE_CHECK_MS / 1000
-        table = _processes()
-        parents = {pid: one.parent for pid, one in table.items()}
+        self._due_s = now_s + USAGE_CHECK_MS / 1000
+        table = _read_processes()
+        parents = {pid: proc.parent for pid, proc in table.items()}
         roots = self._find_roots(parents) & table.keys()
         tree = {pid: table[pid] for pid in roots | descendants(roots, parents)}
-        self._cpu_ms = sum(one.cpu_ms for one in tree.values()) + self._reaped_ms()
-        if limits.processes and sum(one.alive for one in tree.values()) > limits.processes:
+        self._cpu_ms = sum(proc.cpu_ms for proc in tree.values()) + self._reaped_ms()
+        if limits.processes and sum(proc.alive for proc in tree.values()) > limits.processes:
             return limits.process_count_error()
-        if (used_bytes := self._memory_bytes(tree)) > self._most_bytes:
-            is_asked = self._most_bytes == self._asked_bytes
-            return memory_request_error(used_bytes, self._asked_bytes) if is_asked else limits.memory_error()
+        if (used_bytes := self._memory_bytes(tree)) > self._max_bytes:
+            by_request = self._max_bytes == self._requested_bytes
+            return (
+                memory_request_error(used_bytes, self._requested_bytes)
+                if by_request
+                else limits.memory_error()
+            )
         return limits.cpu_error() if limits.cpu_ms and self._cpu_ms > limits.cpu_ms else ""
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
         """Return how much memory these processes use; 0 if that is within the limit and was not counted."""
-        begun_s, cpu_s = time.monotonic(), time.process_time()
+        now_s, cpu_s = time.monotonic(), time.process_time()
         # This sum is quick to get and never too low, but it counts a page once for each process that shares it.
-        may_be_over = sum(one.memory_bytes for one in tree.values()) > self._most_bytes
-        if not may_be_over and begun_s < self._peak_due_s:
+        may_exceed = sum(proc.memory_bytes for proc in tree.values()) > self._max_bytes
+        if not may_exceed and now_s < self._peak_due_s:
             return 0
-        used_bytes = sum(map(_own_bytes, tree))
-        if used_bytes > self._most_bytes:
+        used_bytes = sum(map(_pss_bytes, tree))
+        if used_bytes > self._max_bytes:
             # If processes end during the count, the later ones have a larger share of pages that were counted already.
-            used_bytes = min(used_bytes, sum(map(_own_bytes, tree)))
-        took_s = time.process_time() - cpu_s
-        if may_be_over:
-            self._due_s = max(self._due_s, begun_s + took_s / _LIMIT_SHARE)
-        self._peak_due_s = begun_s + took_s / _PEAK_SHARE
+            used_bytes = min(used_bytes, sum(map(_pss_bytes, tree)))
+        cost_s = time.process_time() - cpu_s
+        if may_exceed:
+            self._due_s = max(self._due_s, now_s + cost_s / _LIMIT_SHARE)
+        self._peak_due_s = now_s + cost_s / _PEAK_SHARE
         self.peak_bytes = max(self.peak_bytes, used_bytes)
         return used_bytes
 
-    def end_call(self, pid: int) -> tuple[str, tuple[int, int]]:
+    def finish_call(self, pid: int) -> tuple[str, tuple[int, int]]:
         """End the measurement of an attempt in the interpreter with this process id, and begin the next one.
 
         Returns:
@@ -304,35 +308,35 @@ class UsageMonitor:
         """
         with suppress(OSError, KeyError):  # the interpreter has died, or a sandbox hides these files
             self._cpu_ms = max(self._cpu_ms, _parse(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
-            sizes = _sizes(pid, "status")
+            sizes = _read_sizes(pid, "status")
             self.peak_bytes = max(self.peak_bytes, sizes[b"VmHWM"] - sizes[b"RssFile"])
-            if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._most_bytes:
+            if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._max_bytes:
                 self._due_s = 0
             Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # this resets VmHWM, the peak (proc(5))
-        over = self.exceeded() if not self._due_s else ""
-        usage = self.peak_bytes, max(0, self._cpu_ms - self._taken_ms)
-        self.peak_bytes, self._taken_ms = 0, self._cpu_ms
-        return over, usage
+        violation = self.exceeded() if not self._due_s else ""
+        usage = self.peak_bytes, max(0, self._cpu_ms - self._reported_ms)
+        self.peak_bytes, self._reported_ms = 0, self._cpu_ms
+        return violation, usage
 
 
-def _own_bytes(pid: int) -> int:
+def _pss_bytes(pid: int) -> int:
     """Return the memory of a process, with its share of the pages that it has in common with others (PSS).
 
     Mapped files do not count, because the kernel drops their pages when it needs the memory.
     """
     with suppress(OSError, KeyError):
-        sizes = _sizes(pid, "smaps_rollup")
+        sizes = _read_sizes(pid, "smaps_rollup")
         return sizes[b"Pss"] - sizes.get(b"Pss_File", 0)
     with suppress(OSError, KeyError):  # everybody may read this file, also if the process hides its pages
-        sizes = _sizes(pid, "status")
+        sizes = _read_sizes(pid, "status")
         return sizes[b"VmRSS"] - sizes.get(b"RssFile", 0)
     return 0  # it has ended
 
 
-def _sizes(pid: int, name: str) -> dict[bytes, int]:
+def _read_sizes(pid: int, name: str) -> dict[bytes, int]:
     """Return the sizes in a file of ``/proc/PID``, in bytes."""
-    found = re.findall(rb"(?m)^(\w+):\s+(\d+) kB$", Path(f"/proc/{pid}/{name}").read_bytes())
-    return {key: 1024 * int(kib) for key, kib in found}
+    matches = re.findall(rb"(?m)^(\w+):\s+(\d+) kB$", Path(f"/proc/{pid}/{name}").read_bytes())
+    return {key: 1024 * int(kib) for key, kib in matches}
 
 
 def sleeping_trees_cpu_ms(roots: Iterable[int]) -> dict[int, int]:
@@ -344,17 +348,17 @@ def sleeping_trees_cpu_ms(roots: Iterable[int]) -> dict[int, int]:
     Args:
         roots: the first process of each tree.
     """
-    table = _processes()
+    table = _read_processes()
     parents = {pid: process.parent for pid, process in table.items()}
     trees = {root: {root, *descendants((root,), parents)} for root in roots if root in table}
     return {
         root: sum(table[pid].cpu_ms for pid in tree)
         for root, tree in trees.items()
-        if all(_waits(pid) for pid in tree)
+        if all(_is_sleeping(pid) for pid in tree)
     }
 
 
-def _waits(pid: int) -> bool:
+def _is_sleeping(pid: int) -> bool:
     try:
         for thread in os.listdir(f"/proc/{pid}/task"):
             with open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
@@ -365,7 +369,7 @@ def _waits(pid: int) -> bool:
     return True
 
 
-def _processes() -> dict[int, _Process]:
+def _read_processes() -> dict[int, _Process]:
     return {pid: _parse(stat) for pid, stat in read_stats().items()}
 
 

@@ -16,12 +16,12 @@ SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
 _USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
 """The shells that can replace sh. With these options, they skip the user's files, which could change ``PATH``."""
 
-UTF_8_MARK, UTF_16_MARKS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
+UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 
 DOS2UNIX = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
 """Removes a byte order mark and the line ends of Windows from a file, on Linux and macOS. Their ``sed`` differ."""
 
-_FIRST_BYTES = 256
+_HEADER_BYTES = 256
 """The kernel reads this many bytes of a file to find out how to execute it."""
 
 
@@ -34,7 +34,7 @@ def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
     """
     name = os.path.basename(shell)
     if name in _USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
-        for file in (_find(shell, "/", path), _find(name, "/", path)):
+        for file in (_which(shell, "/", path), _which(name, "/", path)):
             if os.path.isfile(file) and os.access(file, os.X_OK):
                 return (*argv[:-3], file, _USER_SHELLS[name], *argv[-2:])
     return argv
@@ -52,16 +52,16 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
     program = argv[0]
     if not os.path.isdir(directory):
         return f"the directory {directory!r} does not exist any more"
-    if fault := diagnose_script(argv, directory, path):
-        return fault
+    if problem := diagnose_script(argv, directory, path):
+        return problem
     if not isinstance(error, FileNotFoundError):
         return f"{program!r} cannot be executed on this node: {error.strerror}"
     if "/" not in program and os.path.isfile(os.path.join(directory, program)):
-        advice = (
+        hint = (
             diagnose_script([f"./{program}"], directory, path)
             or f"for the file in this directory: ./{program}"
         )
-        return f"no program {program!r} on this node; {advice}"
+        return f"no program {program!r} on this node; {hint}"
     return f"no program {program!r} on this node"
 
 
@@ -76,62 +76,62 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
     Call it also if a program has failed: some faults only show after the start. For example, the system starts ``env``
     for a script with ``#!/usr/bin/env python3``. The arguments are those of ``describe_exec_error``.
     """
-    is_read = os.path.basename(argv[0]) in SHELLS and len(argv) > 1
-    name = argv[1] if is_read else argv[0]
-    file = _find(name, directory, "" if is_read else path)
+    via_shell = os.path.basename(argv[0]) in SHELLS and len(argv) > 1
+    name = argv[1] if via_shell else argv[0]
+    file = _which(name, directory, "" if via_shell else path)
     if not os.path.isfile(file):
-        return f"{name!r} is a directory" if os.path.isdir(file) and not is_read else ""
+        return f"{name!r} is a directory" if os.path.isdir(file) and not via_shell else ""
     try:
-        with open(file, "rb") as opened:
-            first_bytes = opened.read(_FIRST_BYTES)
+        with open(file, "rb") as stream:
+            header = stream.read(_HEADER_BYTES)
     except PermissionError:
-        first_bytes = b"\0"  # the system can execute programs that it may not read, but not scripts
-    quoted = shlex.quote(name if "/" in name or is_read else file)
-    fault = _encoding_fault(first_bytes, quoted)
-    if not fault and not is_read:
-        fault = _first_line_fault(first_bytes, quoted, directory, path)
-    if not fault and not is_read and not os.access(file, os.X_OK):
-        fault = f"is not executable; to change that: chmod +x {quoted}"
-    return fault and f"{name!r} {fault}"
+        header = b"\0"  # the system can execute programs that it may not read, but not scripts
+    quoted = shlex.quote(name if "/" in name or via_shell else file)
+    problem = _diagnose_encoding(header, quoted)
+    if not problem and not via_shell:
+        problem = _diagnose_shebang(header, quoted, directory, path)
+    if not problem and not via_shell and not os.access(file, os.X_OK):
+        problem = f"is not executable; to change that: chmod +x {quoted}"
+    return problem and f"{name!r} {problem}"
 
 
-def _find(name: str, directory: str, path: str) -> str:
+def _which(name: str, directory: str, path: str) -> str:
     """Return the path of the file that the system executes for a name; an empty string if there is none."""
-    places = [""] if "/" in name else path.split(os.pathsep)
-    files = (os.path.join(directory, place, name) for place in places)
+    search_dirs = [""] if "/" in name else path.split(os.pathsep)
+    files = (os.path.join(directory, entry, name) for entry in search_dirs)
     return next((file for file in files if os.path.exists(file)), "")
 
 
-def _encoding_fault(first_bytes: bytes, quoted: str) -> str:
-    if first_bytes.startswith(UTF_16_MARKS):
+def _diagnose_encoding(header: bytes, quoted: str) -> str:
+    if header.startswith(UTF_16_BOMS):
         return (
             f"is a text in UTF-16; to change that: iconv -f UTF-16 -t UTF-8 {quoted} > new, and use that file"
         )
-    repair = f"to repair it: {DOS2UNIX} {quoted}"
-    if first_bytes.startswith(UTF_8_MARK):
-        return f"begins with a byte order mark; {repair}"
-    if first_bytes.partition(b"\n")[0].endswith(b"\r"):
-        return f"has the line ends of Windows; {repair}"
+    hint = f"to repair it: {DOS2UNIX} {quoted}"
+    if header.startswith(UTF_8_BOM):
+        return f"begins with a byte order mark; {hint}"
+    if header.partition(b"\n")[0].endswith(b"\r"):
+        return f"has the line ends of Windows; {hint}"
     return ""
 
 
-def _first_line_fault(first_bytes: bytes, quoted: str, directory: str, path: str) -> str:
+def _diagnose_shebang(header: bytes, quoted: str, directory: str, path: str) -> str:
     """Return what is wrong with the line that names the interpreter of a script."""
-    line = os.fsdecode(first_bytes.partition(b"\n")[0])
-    words = line.removeprefix("#!").split()
-    if not line.startswith("#!") or not words:
-        if any((byte < 32 and byte not in b"\t\n\f\r") or byte == 127 for byte in first_bytes):
+    line = os.fsdecode(header.partition(b"\n")[0])
+    args = line.removeprefix("#!").split()
+    if not line.startswith("#!") or not args:
+        if any((byte < 32 and byte not in b"\t\n\f\r") or byte == 127 for byte in header):
             return ""  # a program, not a script
-        reader = "python" if quoted.rstrip("'").endswith(".py") else "sh"
-        return f"does not begin with #! and an interpreter; to run it: raftctl run {reader} {quoted}"
-    interpreter = words[0]
+        runner = "python" if quoted.rstrip("'").endswith(".py") else "sh"
+        return f"does not begin with #! and an interpreter; to run it: raftctl run {runner} {quoted}"
+    interpreter = args[0]
     if os.path.basename(interpreter) == "env":
-        interpreter = next((word for word in words[1:] if word[0] != "-" and "=" not in word), interpreter)
+        interpreter = next((arg for arg in args[1:] if arg[0] != "-" and "=" not in arg), interpreter)
     elif "/" not in interpreter:
         interpreter = f"./{interpreter}"
-    if _find(interpreter, directory, path):
+    if _which(interpreter, directory, path):
         return ""
-    advice = "install it, or name another one in the first line"
-    if _find(other := os.path.basename(interpreter), directory, path):
-        advice = f"begin it with #!/usr/bin/env {other}"
-    return f"needs the interpreter {interpreter!r}, which this node does not have; {advice}"
+    hint = "install it, or name another one in the first line"
+    if _which(basename := os.path.basename(interpreter), directory, path):
+        hint = f"begin it with #!/usr/bin/env {basename}"
+    return f"needs the interpreter {interpreter!r}, which this node does not have; {hint}"

@@ -23,22 +23,24 @@ _multiprocessing: Any = import_module("_multiprocessing")
 _posixshmem: Any = import_module("_posixshmem")
 
 
-class Notes:
+class SharedMemoryTracker:
     """Writes the notes of this process from now on (Linux).
 
     Args:
-        own_dir: the directory of the interpreter.
+        tmp_dir: the directory of the interpreter.
     """
 
-    def __init__(self, own_dir: Path) -> None:
-        self._own_dir = own_dir
-        self._held: dict[Path, str] = {}  # by note: a path that leads to its file while this process uses it
-        open_memory, add = _posixshmem.shm_open, self._add
+    def __init__(self, tmp_dir: Path) -> None:
+        self._tmp_dir = tmp_dir
+        self._markers: dict[
+            Path, str
+        ] = {}  # by note: a path that leads to its file while this process uses it
+        real_shm_open, add = _posixshmem.shm_open, self._add
 
         def shm_open(path: str, flags: int, mode: int = 0o777) -> int:
             if tracker := sys.modules.get("multiprocessing.resource_tracker"):
-                tracker._resource_tracker._send = partial(_tell_tracker, tracker._resource_tracker)
-            fd: int = open_memory(path, flags, mode)
+                tracker._resource_tracker._send = partial(_send_to_tracker, tracker._resource_tracker)
+            fd: int = real_shm_open(path, flags, mode)
             if flags & os.O_EXCL:
                 add(path.lstrip("/"), f"/proc/self/fd/{fd}")
             return fd
@@ -52,20 +54,20 @@ class Notes:
         _posixshmem.shm_open, _multiprocessing.SemLock = shm_open, SemLock
 
     def _add(self, name: str, path: str) -> None:
-        note = self._own_dir / f"{_identify(path)}.{name}.shm"
+        marker = self._tmp_dir / f"{_identify(path)}.{name}.shm"
         with suppress(OSError):  # the disk is full; the task can go on, and its file is only not removed
-            note.touch()
-            self._held[note] = path
+            marker.touch()
+            self._markers[marker] = path
 
-    def forget_closed(self) -> None:
+    def untrack_closed(self) -> None:
         """Remove the notes of files that this process has closed. A call may have returned their names."""
-        for note, path in list(self._held.items()):
-            if not note.name.startswith(f"{_identify(path)}."):
-                del self._held[note]
-                note.unlink(missing_ok=True)
+        for marker, path in list(self._markers.items()):
+            if not marker.name.startswith(f"{_identify(path)}."):
+                del self._markers[marker]
+                marker.unlink(missing_ok=True)
 
 
-def _tell_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
+def _send_to_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
     """Hide shared memory from the resource tracker of ``multiprocessing``.
 
     When the interpreter dies, the tracker would also remove memory of the submitter that a function has only opened.
@@ -82,14 +84,14 @@ def _identify(path: str) -> str:
         return ""
 
 
-def remove_leaked(own_dirs: Iterable[Path]) -> None:
+def remove_leaked(tmp_dirs: Iterable[Path]) -> None:
     """Remove the files of interpreters that have ended with all their processes, unless another process uses them."""
-    notes = [note.stem.partition(".") for own_dir in own_dirs for note in own_dir.glob("*.shm")]
-    left = {_SHM + name for identity, _, name in notes if identity and identity == _identify(_SHM + name)}
-    for process in Path("/proc").glob("[0-9]*") if left else ():
+    markers = [marker.stem.partition(".") for tmp_dir in tmp_dirs for marker in tmp_dir.glob("*.shm")]
+    leaked = {_SHM + name for identity, _, name in markers if identity and identity == _identify(_SHM + name)}
+    for process in Path("/proc").glob("[0-9]*") if leaked else ():
         with suppress(OSError):  # the process has ended, or belongs to another user
             text = os.fsdecode((process / "maps").read_bytes())
-            left = {path for path in left if f" {path}\n" not in text}
-    for path in left:
+            leaked = {path for path in leaked if f" {path}\n" not in text}
+    for path in leaked:
         with suppress(OSError):  # another process has just removed it
             os.unlink(path)

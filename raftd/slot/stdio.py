@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from raftd.slot import syscalls
 
 
-class OwnDescriptor:
+class ReservedFd:
     """A descriptor that belongs to the slot, not to a task.
 
     Args:
@@ -37,7 +37,7 @@ class OwnDescriptor:
         return _identify_file(self.fd) == self.file
 
 
-_stdio: dict[int, OwnDescriptor] = {}
+_stdio: dict[int, ReservedFd] = {}
 """Copies of the descriptors 0, 1 and 2, from which ``restore_descriptor`` restores them."""
 
 _placeholders: dict[int, object] = {}
@@ -51,7 +51,7 @@ def set_up_stdio() -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True, errors="backslashreplace")
     for fd in (0, 1, 2):
-        _stdio[fd] = OwnDescriptor(os.dup(fd))
+        _stdio[fd] = ReservedFd(os.dup(fd))
     faulthandler.enable()
 
 
@@ -63,14 +63,14 @@ def use_new_pipes() -> Iterator[list[int]]:
         reader, writer = os.pipe()
         readers.append(reader)
         os.close(_stdio[fd].fd)
-        _stdio[fd] = OwnDescriptor(writer)
+        _stdio[fd] = ReservedFd(writer)
         restore_descriptor(fd)
     yield readers
     for reader in readers:
         os.close(reader)
 
 
-def open_placeholders(*numbers: int) -> None:
+def open_placeholders(*fds: int) -> None:
     """Open /dev/null at these numbers, which must be free.
 
     The slot has moved its socket and its lock from these numbers to higher ones. A task that writes to the old numbers
@@ -79,15 +79,15 @@ def open_placeholders(*numbers: int) -> None:
     have opened files with the same numbers.
     """
     null = os.open(os.devnull, os.O_RDWR)
-    for number in numbers:
-        if number != null:
-            os.dup2(null, number, inheritable=False)
-        _placeholders[number] = _identify_file(number)
-    if null not in numbers:
+    for fd in fds:
+        if fd != null:
+            os.dup2(null, fd, inheritable=False)
+        _placeholders[fd] = _identify_file(fd)
+    if null not in fds:
         os.close(null)
 
 
-def descriptors_of_tasks() -> set[int]:
+def task_fds() -> set[int]:
     """Return the descriptors that a process needs to run tasks: stdin, stdout, stderr, their copies, and others."""
     return {0, 1, 2, *_placeholders, *(copy.fd for copy in _stdio.values())}
 

@@ -49,25 +49,25 @@ _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
 EXIT_POLL_S = 0.005
-_OOM_SCORE_ADDED = 500
+_OOM_SCORE_INCREMENT = 500
 _OOM_SCORE_MAX = 1_000
-_HIGH_NUMBERS_END = 1_000
-_HIGH_NUMBERS_COUNT = 100
-"""``move_to_high_fd`` uses this many descriptor numbers: those just below ``_HIGH_NUMBERS_END``."""
+_HIGH_FD_END = 1_000
+_HIGH_FD_COUNT = 100
+"""``move_to_high_fd`` uses this many descriptor numbers: those just below ``_HIGH_FD_END``."""
 _ARG_START_FIELD = 45
 """Which field of ``parse_stat`` contains the address of the command line. The next field contains its end."""
 
-_WITH_SLEEP: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_WITH_SUSPEND: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """The clock that also runs while the machine sleeps: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
-_WITHOUT_SLEEP: int = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+_WITHOUT_SUSPEND: int = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The clock that stops while the machine sleeps: CLOCK_MONOTONIC on Linux, CLOCK_UPTIME_RAW on macOS."""
 
 
 class _Clock:
     """The clock of this process."""
 
-    number = _WITH_SLEEP
+    number = _WITH_SUSPEND
 
 
 def boottime_ms() -> int:
@@ -84,21 +84,21 @@ def exclude_suspend() -> None:
 
     Otherwise all running tasks would start again when a laptop wakes up.
     """
-    _Clock.number = _WITHOUT_SLEEP
+    _Clock.number = _WITHOUT_SUSPEND
 
 
 def includes_suspend() -> bool:
     """Return whether ``boottime_ms`` includes the time that the machine has slept."""
-    return _Clock.number == _WITH_SLEEP
+    return _Clock.number == _WITH_SUSPEND
 
 
-def die_with_parent(number: signal.Signals) -> None:
+def die_with_parent(signum: signal.Signals) -> None:
     """Have the kernel send this process a signal when its parent dies (Linux; elsewhere this does nothing).
 
     The setting survives exec, but a forked child does not inherit it. The parent may be dead already, so check
     ``getppid`` afterwards.
     """
-    _prctl(_PR_SET_PDEATHSIG, int(number))
+    _prctl(_PR_SET_PDEATHSIG, int(signum))
 
 
 def become_subreaper() -> None:
@@ -116,10 +116,10 @@ def move_to_high_fd(fd: int) -> int:
         The new number. Programs that are started with exec do not inherit it.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    top = _HIGH_NUMBERS_END if soft == resource.RLIM_INFINITY else min(soft, _HIGH_NUMBERS_END)
-    aside = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, max(top - _HIGH_NUMBERS_COUNT, top // 2))
+    top = _HIGH_FD_END if soft == resource.RLIM_INFINITY else min(soft, _HIGH_FD_END)
+    high_fd = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, max(top - _HIGH_FD_COUNT, top // 2))
     os.close(fd)
-    return aside
+    return high_fd
 
 
 def mark_process(mark: int) -> None:
@@ -170,8 +170,8 @@ def count_slots() -> int:
     """Return how many slots all nodes on this machine have, of all clusters and users."""
     if not LINUX:
         return _ps("command").count(f" {SLOT_MODULE} ")
-    wanted = f" ({SLOT_NAME}) ".encode()
-    return sum(wanted in stat for stat in read_stats().values())
+    comm = f" ({SLOT_NAME}) ".encode()
+    return sum(comm in stat for stat in read_stats().values())
 
 
 def kill_group_on_hangup(pipe: int, group: int) -> None:
@@ -230,17 +230,17 @@ def raise_oom_score() -> None:
         with open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:
             score = int(file.read())
             file.seek(0)
-            file.write(str(min(score + _OOM_SCORE_ADDED, _OOM_SCORE_MAX)))
+            file.write(str(min(score + _OOM_SCORE_INCREMENT, _OOM_SCORE_MAX)))
 
 
 def count_oom_kills() -> int:
     """Return how many processes the kernel has killed for lack of memory since the machine started; 0 if unknown."""
     try:
         with open("/proc/vmstat", "rb") as file:
-            _, found, rest = file.read().partition(b"\noom_kill ")
+            _, key, rest = file.read().partition(b"\noom_kill ")
     except FileNotFoundError:
         return 0
-    return int(rest.split(None, 1)[0]) if found else 0
+    return int(rest.split(None, 1)[0]) if key else 0
 
 
 def available_memory() -> float:
@@ -279,8 +279,8 @@ def _prctl(option: int, value: int) -> None:
     if not LINUX:
         return
     if _libc().prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"prctl({option}): {os.strerror(number)}")
+        errno = ctypes.get_errno()
+        raise OSError(errno, f"prctl({option}): {os.strerror(errno)}")
 
 
 ProcessTable = dict[int, int]
@@ -375,18 +375,18 @@ def descendants_in_order(roots: Iterable[int], table: Mapping[int, int]) -> list
     children: dict[int, list[int]] = {}
     for pid, parent in table.items():
         children.setdefault(parent, []).append(pid)
-    found: list[int] = []
+    result: list[int] = []
     queue = list(roots)
     while queue:
-        below = children.pop(queue.pop(), [])
-        found += below
-        queue += below
-    return found
+        pids = children.pop(queue.pop(), [])
+        result += pids
+        queue += pids
+    return result
 
 
 def children(parent: int, table: Mapping[int, int]) -> set[int]:
     """Return the direct children of a process."""
-    return {pid for pid, its_parent in table.items() if its_parent == parent}
+    return {pid for pid, ppid in table.items() if ppid == parent}
 
 
 def own_children() -> set[int]:
@@ -406,7 +406,7 @@ def own_children() -> set[int]:
         return children(pid, process_table())
 
 
-def send_signal(pids: Iterable[int], number: signal.Signals) -> set[int]:
+def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:
     """Send a signal to each process; ignore those that have ended.
 
     In theory a process id could be reused after the process table was read and before this call. The kernel assigns ids
@@ -415,15 +415,15 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> set[int]:
     Returns:
         The processes that this user may not signal, because they now run as another user, like sudo.
     """
-    refused: set[int] = set()
+    denied: set[int] = set()
     for pid in pids:
         try:
-            os.kill(pid, number)
+            os.kill(pid, signum)
         except ProcessLookupError:
             continue
         except PermissionError:
-            refused.add(pid)
-    return refused
+            denied.add(pid)
+    return denied
 
 
 def kill_descendants() -> None:
@@ -444,24 +444,24 @@ EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
 def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
     """Ask idle interpreters to exit, and wait for their end. Kill those that need longer than ``grace_ms``."""
     deadline_ms = boottime_ms() + grace_ms
-    while boottime_ms() < deadline_ms and (pids := [one[0] for one in processes if is_running(one)]):
+    while boottime_ms() < deadline_ms and (pids := [proc[0] for proc in processes if is_running(proc)]):
         send_signal(pids, EXIT_SIGNAL)
         time.sleep(EXIT_POLL_S)
     for process in processes:
-        _end_tree(process)
+        _kill_tree(process)
 
 
-def _end_tree(process: ProcessId) -> None:
+def _kill_tree(process: ProcessId) -> None:
     """Kill a process that adopts orphans and all its descendants, and wait until they have released what they had.
 
     The process itself ends last. So other callers who see that it has ended need not wait for the descendants.
     """
     pid = process[0]
-    refused: set[int] = set()
-    while is_running(process) and pid not in refused:
+    denied: set[int] = set()
+    while is_running(process) and pid not in denied:
         send_signal((pid,), signal.SIGSTOP)  # otherwise a pool of processes would replace its killed workers
-        below = descendants((pid,), process_table()) - refused
-        refused |= send_signal(below or (pid,), signal.SIGKILL)
+        pids = descendants((pid,), process_table()) - denied
+        denied |= send_signal(pids or (pid,), signal.SIGKILL)
         time.sleep(EXIT_POLL_S)
 
 
@@ -478,25 +478,25 @@ def kill_marked(mark: int, spared: Iterable[int]) -> set[int]:
     Returns:
         The processes that were found, without those that this user may not signal.
     """
-    found = find_marked(mark).difference(spared)
-    return found - {pid for pid in found if not _kill_if_marked(pid, mark)}
+    pids = find_marked(mark).difference(spared)
+    return pids - {pid for pid in pids if not _kill_if_marked(pid, mark)}
 
 
 def _kill_if_marked(pid: int, mark: int) -> bool:
     """Kill a process if it has the mark; return False if this user may not signal it."""
     try:
-        held = os.pidfd_open(pid)
+        pidfd = os.pidfd_open(pid)
     except OSError:  # it has ended, or a sandbox does not allow pidfd_open
         return not (_has_mark(pid, mark) and send_signal((pid,), signal.SIGKILL))
     try:
         if _has_mark(pid, mark):
-            signal.pidfd_send_signal(held, signal.SIGKILL)
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     except ProcessLookupError:
         return True
     except PermissionError:
         return False
     finally:
-        os.close(held)
+        os.close(pidfd)
     return True
 
 

@@ -101,22 +101,22 @@ class WorkDir:
     Args:
         parent: the directory in which working directories are created.
         made: an existing directory for the first attempt; None: create one.
-        keep: whether later attempts use ``made``, too, and see what earlier ones have changed in it.
+        keep: whether later attempts use ``existing``, too, and see what earlier ones have changed in it.
     """
 
-    def __init__(self, parent: Path, made: Path | None = None, *, keep: bool = False) -> None:
+    def __init__(self, parent: Path, existing: Path | None = None, *, keep: bool = False) -> None:
         self._parent = parent
         self._keep = keep
-        self._path = made
-        self._status: tuple[int, ...] = ()
-        self._used = made is not None
+        self._path = existing
+        self._fingerprint: tuple[int, ...] = ()
+        self._used = existing is not None
 
     def use(self, name: str) -> Path:
         """Return the directory. If there is none yet, create one with this name."""
         if self._path is None:
             path = self._parent / name
             path.mkdir(0o700, exist_ok=True)  # several threads of a task may get here
-            self._path, self._status = path, _status_of(path)
+            self._path, self._fingerprint = path, _fingerprint(path)
         self._used = True
         return self._path
 
@@ -130,11 +130,11 @@ class WorkDir:
 
     def _is_unchanged(self, path: Path) -> bool:
         try:
-            return not os.listdir(path) and _status_of(path) == self._status
+            return not os.listdir(path) and _fingerprint(path) == self._fingerprint
         except OSError:
             return False
 
 
-def _status_of(path: Path) -> tuple[int, ...]:
+def _fingerprint(path: Path) -> tuple[int, ...]:
     status = os.lstat(path)
     return status.st_dev, status.st_ino, status.st_mode, status.st_uid, status.st_gid

@@ -37,7 +37,7 @@ from raftd.tasks.render import frame
 MAX_SLEEP_S = 7 * 24 * 3600.0
 MAX_PROGRAM_NAME = 4096
 
-PROGRESS_EVERY_S = 0.5
+PROGRESS_INTERVAL_S = 0.5
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The version without the patch number, such as 3.11. Pickled functions only work in the same minor version."""
@@ -55,7 +55,7 @@ def _check_noop(args: Sequence[str]) -> None:
 
 
 def _check_sleep(args: Sequence[str]) -> None:
-    _sleep_s(args)
+    _parse_seconds(args)
 
 
 def _check_shell(args: Sequence[str]) -> None:
@@ -78,7 +78,7 @@ def _check_shell(args: Sequence[str]) -> None:
         raise InvalidArguments("shell: an argument contains a NUL character")
 
 
-def _sleep_s(args: Sequence[str]) -> float:
+def _parse_seconds(args: Sequence[str]) -> float:
     if len(args) != 1:
         raise InvalidArguments(
             f"sleep takes one argument, a number of seconds, got {len(args)}", try_="raftctl submit sleep 2.5"
@@ -88,8 +88,8 @@ def _sleep_s(args: Sequence[str]) -> float:
     except ValueError:
         seconds = math.nan
     if not 0 <= seconds <= MAX_SLEEP_S:  # this also refuses nan
-        shown = args[0] if len(args[0]) <= 80 else args[0][:77] + "..."
-        raise InvalidArguments(f"sleep {shown!r}: give a number of seconds from 0 to {MAX_SLEEP_S:.0f}")
+        excerpt = args[0] if len(args[0]) <= 80 else args[0][:77] + "..."
+        raise InvalidArguments(f"sleep {excerpt!r}: give a number of seconds from 0 to {MAX_SLEEP_S:.0f}")
     return seconds
 
 
@@ -115,11 +115,11 @@ def sleep(ctx: TaskContext, args: Args) -> None:
       raftctl submit sleep 2.5
       raftctl submit sleep {} --array 1-10
     """
-    total_s = _sleep_s(args)
-    end = time.monotonic() + total_s
-    while (left_s := end - time.monotonic()) > 0:
-        time.sleep(min(left_s, PROGRESS_EVERY_S))
-        ctx.progress(min(1.0, 1.0 - (end - time.monotonic()) / total_s))
+    total_s = _parse_seconds(args)
+    deadline = time.monotonic() + total_s
+    while (remaining_s := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining_s, PROGRESS_INTERVAL_S))
+        ctx.progress(min(1.0, 1.0 - (deadline - time.monotonic()) / total_s))
 
 
 def _argv(args: Args) -> Sequence[str]:
@@ -213,7 +213,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         TaskFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
             The node appends the end of what the function has printed.
     """
-    caller = os.getpid()
+    pid = os.getpid()
     _check_python(args)
     if args[0] != PYTHON_VERSION:  # the label python of this node is wrong
         raise InvalidArguments(
@@ -227,12 +227,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     function: Any = None
     try:
         set_up()
-        function, positional, named = load(ctx.payload)
-        return call_warnings.add_to(dump_result(function(*positional, **named)))
+        function, positional, keywords = load(ctx.payload)
+        return call_warnings.add_to(dump_result(function(*positional, **keywords)))
     except (NotStarted, TaskCancelled, LimitExceeded):
         raise
     except BaseException as error:  # also SystemExit, because the submitter waits for a result
-        if os.getpid() != caller:
+        if os.getpid() != pid:
             raise  # this is a child process that the function has forked; only the original process reports a result
         if (
             function is None
@@ -252,14 +252,14 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
     """Print the traceback of a function that has failed. Return the pickled exception with `hint`, and the text."""
     # Start the traceback at the submitted function, not at its caller.
-    steps = error.__traceback__.tb_next if error.__traceback__ is not None else None
-    text = "".join(traceback.format_exception(type(error), error, steps))
-    pickled = call_warnings.add_to(_pickled_error(error, text + hint))
-    _say(text)  # last, so that the node can tell it from what the function has printed
+    trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    text = "".join(traceback.format_exception(type(error), error, trace))
+    pickled = call_warnings.add_to(_pickle_error(error, text + hint))
+    _write_stderr(text)  # last, so that the node can tell it from what the function has printed
     return pickled, text
 
 
-def _pickled_error(error: BaseException, text: str) -> bytes:
+def _pickle_error(error: BaseException, text: str) -> bytes:
     from raftd.tasks.main_program import add_advice, load
     from raftd.tasks.pickles import dump_result
 
@@ -272,12 +272,12 @@ def _pickled_error(error: BaseException, text: str) -> bytes:
         # Some exceptions can be pickled but not unpickled.
         if isinstance(load(data)[0], BaseException):
             return data
-    except Exception as why:  # a class can define its own pickling, which may raise anything
-        _say(f"raftd: {name} cannot be pickled: {type(why).__name__}: {why}\n")
+    except Exception as cause:  # a class can define its own pickling, which may raise anything
+        _write_stderr(f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n")
     return dump_result((RemoteError(name, str(error)), text))
 
 
-def _say(text: str) -> None:
+def _write_stderr(text: str) -> None:
     # The function may have closed its stderr. The submitter gets the traceback in the result anyway.
     with suppress(ValueError, OSError):
         print(text, end="", file=sys.stderr)

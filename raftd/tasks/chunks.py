@@ -41,15 +41,15 @@ def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
     """Run one call. Return its result, and how many seconds it took. If it raises an exception, the task fails."""
     from raftd.tasks.main_program import load  # not at the top, because it loads cloudpickle
 
-    began_s = time.monotonic()
-    return load_function()[0](*load(arguments)), time.monotonic() - began_s
+    start_s = time.monotonic()
+    return load_function()[0](*load(arguments)), time.monotonic() - start_s
 
 
 def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[bool, bytes]], float]:
     """Run calls one after the other, until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
 
     Results must not depend on the chunks. So each call gets its own copy of the function, and the chunk stops after a
-    call that has changed its `_surroundings`.
+    call that has changed its `_process_state`.
 
     Args:
         rows: the pickled arguments of each call.
@@ -62,37 +62,35 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     from raftd.tasks.main_program import load, missing_module
     from raftd.tasks.pickles import dump_result
 
-    ends: list[tuple[bool, bytes]] = []
-    pid, began_s, size_bytes = os.getpid(), time.monotonic(), 0
-    surroundings = _surroundings()
-    ended_s = began_s
+    outcomes: list[tuple[bool, bytes]] = []
+    pid, start_s, size_bytes = os.getpid(), time.monotonic(), 0
+    initial_state = _process_state()
+    now_s = start_s
     for arguments in () if current_context().crashes else rows:
         try:
             function = load_function()[0]
-            ends.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
+            outcomes.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
         except BaseException as error:  # also SystemExit, because the submitter waits for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
                 raise
             if missing_module(error):
-                if ends:
+                if outcomes:
                     break  # the client sends this call again, as the first one of a task
                 raise
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
-            ends.append((False, describe_exception(error, hint)[0]))
-        size_bytes += len(ends[-1][1])
-        previous_s, ended_s = ended_s, time.monotonic()
-        is_over = (
-            ended_s - previous_s > SLOW_CALL_S
-            or ended_s - began_s > LIMIT_S
-            or _surroundings() != surroundings
+            outcomes.append((False, describe_exception(error, hint)[0]))
+        size_bytes += len(outcomes[-1][1])
+        previous_s, now_s = now_s, time.monotonic()
+        should_stop = (
+            now_s - previous_s > SLOW_CALL_S or now_s - start_s > LIMIT_S or _process_state() != initial_state
         )
         # A child process that the function has forked must not run the other calls, too.
-        if is_over or size_bytes > RESULTS_BYTES or os.getpid() != pid:
+        if should_stop or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
-    return ends, time.monotonic() - began_s
+    return outcomes, time.monotonic() - start_s
 
 
-def _surroundings() -> object:
+def _process_state() -> object:
     """Return what a call may change, and what the interpreter restores only for the next task."""
     try:
         # os.environ.copy() would take several times as long as a short call.

@@ -46,12 +46,12 @@ FileState: TypeAlias = tuple[int, int, int, int]
 
 _COPY_BYTES = 1024 * 1024
 _INPUT_MODE = 0o700
-_PROGRAM_STARTS = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
+_EXECUTABLE_MAGIC = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
 _MAX_TIME_NS = 2**63 - 1
 _MAX_VISITS_PER_LINK = 100
 """How often a walk may reach each directory symlink, on average. Ten mutually linked directories have 10! paths."""
-_SHOWN = 5
-_LISTED = 100
+_MAX_NAMES_IN_ERROR = 5
+_ARCHIVE_THRESHOLD = 100
 """If more files match the patterns for output files, they are stored as one archive, and not as one blob each."""
 
 
@@ -62,18 +62,18 @@ def check_name(name: str) -> str:
         InvalidArguments: the name is not valid.
     """
     parts = name.removesuffix("/").split("/")
-    why = ""
+    reason = ""
     if "\0" in name or "" in parts or "." in parts or ".." in parts:
-        why = "it must be a relative path, without . and .."
+        reason = "it must be a relative path, without . and .."
     elif name == STDIN or name.startswith(PINNED_PREFIX):
-        why = "raftd uses this name itself"
+        reason = "raftd uses this name itself"
     elif len(name) > MAX_FILE_NAME_CHARS:
-        why = f"it has more than {MAX_FILE_NAME_CHARS} characters"
+        reason = f"it has more than {MAX_FILE_NAME_CHARS} characters"
     elif name != name.encode("utf-8", "replace").decode():
-        why = "it is not UTF-8 text"
-    if why and name != TASK_DIR:
+        reason = "it is not UTF-8 text"
+    if reason and name != TASK_DIR:
         raise InvalidArguments(
-            f"{name[:80]!r} cannot be the name of a task's file: {why}",
+            f"{name[:80]!r} cannot be the name of a task's file: {reason}",
             try_="put the file into a directory, and pass that directory instead of the file",
         )
     return name
@@ -95,19 +95,19 @@ def check_pattern(pattern: str) -> str:
 
 def is_output(name: str, patterns: Sequence[str]) -> bool:
     """Return whether a pattern for output files matches a file, or a directory that contains it."""
-    return any(_begins_with(Path(name).parts, Path(pattern).parts) for pattern in patterns)
+    return any(_matches_prefix(Path(name).parts, Path(pattern).parts) for pattern in patterns)
 
 
-def _begins_with(parts: Sequence[str], pattern: Sequence[str]) -> bool:
+def _matches_prefix(parts: Sequence[str], pattern: Sequence[str]) -> bool:
     if not pattern or not parts:
         return not pattern
-    part, wanted = parts[0], pattern[0]
+    part, head = parts[0], pattern[0]
     # As in glob, only a pattern that begins with a dot matches a hidden file.
-    fits = part == wanted or (fnmatchcase(part, wanted) and (wanted[0] == "." or part[0] != "."))
-    if wanted == "**":
-        is_skipped = len(pattern) > 1 and _begins_with(parts, pattern[1:])
-        return is_skipped or (fits and (len(pattern) == 1 or _begins_with(parts[1:], pattern)))
-    return fits and _begins_with(parts[1:], pattern[1:])
+    is_match = part == head or (fnmatchcase(part, head) and (head[0] == "." or part[0] != "."))
+    if head == "**":
+        is_skipped = len(pattern) > 1 and _matches_prefix(parts, pattern[1:])
+        return is_skipped or (is_match and (len(pattern) == 1 or _matches_prefix(parts[1:], pattern)))
+    return is_match and _matches_prefix(parts[1:], pattern[1:])
 
 
 def input_files(files: Mapping[str, str]) -> dict[str, str]:
@@ -151,18 +151,18 @@ def iter_files(
 
 def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
     """Return what ``list_files`` leaves out: descriptions such as "a named pipe", by name."""
-    found: dict[str, str] = {}
+    special: dict[str, str] = {}
     for _, entries, cycles in _walk(directory, name):
-        found |= {entry: what for entry, path in entries.items() if (what := _describe_special(path))}
-        found |= dict.fromkeys(cycles, "a link to a directory that contains it")
-    return found
+        special |= {entry: kind for entry, path in entries.items() if (kind := _describe_special(path))}
+        special |= dict.fromkeys(cycles, "a link to a directory that contains it")
+    return special
 
 
 def reject_special_file(path: Path) -> None:
     """Refuse what is neither a file nor a directory. Reading it might never end. Raises ``InvalidArguments``."""
-    if what := _describe_special(path):
+    if kind := _describe_special(path):
         raise InvalidArguments(
-            f"{path} is {what}, and only files and directories can be sent",
+            f"{path} is {kind}, and only files and directories can be sent",
             try_="write its content to a file, and send that file",
         )
 
@@ -184,10 +184,10 @@ def archive_entries(path: Path, name: str) -> dict[str, Path]:
     Raises:
         OSError: a directory cannot be read.
     """
-    found = {} if name == TASK_DIR else {name.removesuffix("/"): path}
+    members = {} if name == TASK_DIR else {name.removesuffix("/"): path}
     for _, entries, _ in _walk(path, name):
-        found |= entries
-    return {one: path for one, path in found.items() if not _describe_special(path)}
+        members |= entries
+    return {entry: path for entry, path in members.items() if not _describe_special(path)}
 
 
 def _walk(
@@ -217,8 +217,8 @@ def _walk(
                 if (identity := _identity(path)) in ancestors:
                     cycles.append(entry_name)
                     continue
-                entered = _ancestry(path) if entry.is_symlink() else {identity}
-                pending.append((path, f"{entry_name}/", ancestors | entered))
+                lineage = _ancestry(path) if entry.is_symlink() else {identity}
+                pending.append((path, f"{entry_name}/", ancestors | lineage))
             entries[entry_name] = path
         if link_visits > _MAX_VISITS_PER_LINK * len(links):
             message = "symlinks lead to the same directories too often; remove them, or use a tar archive"
@@ -248,27 +248,27 @@ def expand_pattern(pattern: str, root: Path) -> list[str]:
     matches: set[str] = set()
     for base in glob.glob(head, root_dir=root) if head else [""]:
         tree = _walk(root / base, TASK_DIR, lambda path: path.name.startswith("."))
-        below = {base + name: path for _, entries, _ in tree for name, path in entries.items()}
+        subtree = {base + name: path for _, entries, _ in tree for name, path in entries.items()}
         if tail is None:
-            matches.update([base], below)
+            matches.update([base], subtree)
             continue
-        for directory in (base, *(f"{name}/" for name, path in below.items() if os.path.isdir(path))):
+        for directory in (base, *(f"{name}/" for name, path in subtree.items() if os.path.isdir(path))):
             matches.update(expand_pattern(glob.escape(directory) + tail, root))
     return sorted(matches - {""})
 
 
-def _shut_out(directory_mode: int) -> int:
+def _blocked_bits(directory_mode: int) -> int:
     """Return all rights of the group if it cannot enter a directory, and the same for others."""
     return (~directory_mode & 0o011) * 0o7
 
 
-def _mode_of(path: Path, name: str, packed: Container[str] = ()) -> int:
+def _effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
     """Return the rights of a file. It is private if a directory in its name is private and does not travel with it."""
     mode = path.stat().st_mode & 0o1777
     for parent, directory in zip(Path(name).parents[:-1], path.parents, strict=False):
         if str(parent) in packed or parent.name != directory.name:
             break
-        mode &= ~_shut_out(directory.stat().st_mode)
+        mode &= ~_blocked_bits(directory.stat().st_mode)
     return mode
 
 
@@ -300,7 +300,7 @@ def pack(
         tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # an attribute that the type stubs lack
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
-            member.mode = _mode_of(path, name, files)
+            member.mode = _effective_mode(path, name, files)
             target = files.get(_link_target(name, os.readlink(path))) if path.is_symlink() else None
             if target and stat.S_ISREG(target.lstat().st_mode):
                 member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
@@ -328,9 +328,9 @@ def unpack(archive: Path, directory: Path) -> None:
 
 def unpack_to(
     archive: BinaryIO,
-    path_of: Callable[[str], Path | None],
+    resolve: Callable[[str], Path | None],
     title: str,
-    keeps: Callable[[Path, str], bool] | None = None,
+    keep: Callable[[Path, str], bool] | None = None,
 ) -> None:
     """Write the files and directories of an archive. Existing files with the same names are replaced.
 
@@ -338,7 +338,7 @@ def unpack_to(
     when it is complete. Together, the files are never larger than the archive. Links are made last.
 
     Args:
-        path_of: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
+        resolve: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
             ``/``; that of the archive's own directory is empty. It can raise an exception.
         title: what errors call the archive.
         keeps: gets the path of a file or link, and the digest of its bytes or target. Returns whether to leave it out.
@@ -348,9 +348,9 @@ def unpack_to(
     """
     import tarfile
 
-    left_bytes = archive.seek(0, os.SEEK_END)
+    remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    writer = _Writer(path_of, title, keeps)
+    extractor = _Extractor(resolve, title, keep)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -358,77 +358,77 @@ def unpack_to(
                 end = tar.offset
                 tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
                 # A sparse file can claim any size. After a negative size, tarfile reads the same entry for ever.
-                fits = 0 <= member.size <= left_bytes
-                left_bytes -= member.size
+                fits = 0 <= member.size <= remaining_bytes
+                remaining_bytes -= member.size
                 is_relative = {"", ".", ".."}.isdisjoint(member.name.split("/"))
                 is_root = member.isdir() and member.name == "."
                 if not (fits and (is_relative or is_root)):
-                    raise writer.refusal(member)
-                writer.add(tar, member)
+                    raise extractor.entry_error(member)
+                extractor.add(tar, member)
             # tarfile also stops at a damaged or missing header, and raises no error.
             archive.seek(end)
             if archive.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
                 raise tarfile.ReadError(f"no valid header at byte {end}")
-            writer.finish(tar)
+            extractor.finish(tar)
     except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
         # tarfile does not check the numbers in headers, or how many headers an entry has.
         raise OSError(f"{title} is not a valid archive: {error!r}") from error
 
 
-class _Writer:
+class _Extractor:
     """Writes the entries of one archive. The arguments are those of ``unpack_to``."""
 
     def __init__(
-        self, path_of: Callable[[str], Path | None], title: str, keeps: Callable[[Path, str], bool] | None
+        self, resolve: Callable[[str], Path | None], title: str, keep: Callable[[Path, str], bool] | None
     ) -> None:
-        self._path_of, self._title, self._keeps = path_of, title, keeps
-        self._wanted: dict[str, bool] = {}  # by the name of each regular file
-        self._withheld: dict[str, int] = {}  # by the name of a directory: rights that its entries do not get
+        self._resolve, self._title, self._keep = resolve, title, keep
+        self._selected: dict[str, bool] = {}  # by the name of each regular file
+        self._masks: dict[str, int] = {}  # by the name of a directory: rights that its entries do not get
         self._links: list[tarfile.TarInfo] = []
         self._times_ns: dict[Path, int] = {}
 
-    def refusal(self, member: tarfile.TarInfo) -> OSError:
+    def entry_error(self, member: tarfile.TarInfo) -> OSError:
         """Return the error for an entry that ``pack`` does not write."""
         return OSError(f"{self._title} has an entry that is not allowed: {member.name[:80]!r}")
 
-    def _is_kept(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
-        return self._keeps is not None and self._keeps(path, _digest_of_entry(tar, member))
+    def _keeps_existing(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
+        return self._keep is not None and self._keep(path, _entry_digest(tar, member))
 
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         """Write a file or a directory, or note a link."""
         import shutil
 
-        mode = member.mode & 0o1777 & ~self._withheld.get(os.path.dirname(member.name) or ".", 0)
+        mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
         if member.issym() and _link_target(member.name, member.linkname):
             self._links.append(member)
         elif member.isdir():
-            self._withheld[member.name] = _shut_out(mode)
-            if path := self._path_of(f"{member.name}/".removeprefix(TASK_DIR)):
+            self._masks[member.name] = _blocked_bits(mode)
+            if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
                 if not path.is_dir() and (time_ns := _time_ns(member)):
                     self._times_ns[path] = time_ns
                 # An existing directory may belong to another user, and stays as it is. Its new files get fewer rights.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
-                self._withheld[member.name] &= ~_shut_out(path.stat().st_mode)
+                self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
-            if (path := self._path_of(member.name)) and not self._is_kept(tar, member, path):
+            if (path := self._resolve(member.name)) and not self._keeps_existing(tar, member, path):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with source, replacing(path, mode=mode, modified_ns=_time_ns(member)) as file:
                     shutil.copyfileobj(source, file, _COPY_BYTES)
-            self._wanted[member.name] = path is not None
+            self._selected[member.name] = path is not None
         else:
-            raise self.refusal(member)
+            raise self.entry_error(member)
 
     def finish(self, tar: tarfile.TarFile) -> None:
         """Make the links, and then set the times of new directories, which each new entry changes."""
         for link in self._links:
             target = _link_target(link.name, link.linkname)
-            if target not in self._wanted or link.name in self._wanted:
-                raise self.refusal(link)
+            if target not in self._selected or link.name in self._selected:
+                raise self.entry_error(link)
             # If its target was left out, the link could point to a file of the user.
             if (
-                self._wanted[target]
-                and (path := self._path_of(link.name))
-                and not self._is_kept(tar, link, path)
+                self._selected[target]
+                and (path := self._resolve(link.name))
+                and not self._keeps_existing(tar, link, path)
             ):
                 path.unlink(missing_ok=True)
                 path.symlink_to(link.linkname)
@@ -443,7 +443,7 @@ def _time_ns(member: tarfile.TarInfo) -> int:
     return int(f"{seconds}{fraction[:9]:0<9}")
 
 
-def _digest_of_entry(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
+def _entry_digest(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
     from raftd.base.digests import digest_of, digest_of_file  # late: slots do not need it
 
     source = tar.extractfile(member) if member.isreg() else None
@@ -454,46 +454,46 @@ def _digest_of_entry(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
 
 
 def find_outputs(
-    patterns: Sequence[str], directory: Path, old: Mapping[Path, FileState] = MappingProxyType({})
+    patterns: Sequence[str], directory: Path, baseline: Mapping[Path, FileState] = MappingProxyType({})
 ) -> dict[str, Path]:
     """Return the files and directories that match the patterns, by name. The names of directories end with ``/``.
 
     Args:
         patterns: as in ``TaskSpec.outputs``.
         directory: the directory of the task.
-        old: the result of ``find_old`` before the task began. Files that the task has not changed are left out. Of a
+        old: the result of ``scan_baseline`` before the task began. Files that the task has not changed are left out. Of a
             directory that is not new, the changed files are returned.
 
     Raises:
         TaskFailed: a pattern matches nothing.
         InvalidArguments: a pattern is not relative.
     """
-    found: dict[str, Path] = {}
+    outputs: dict[str, Path] = {}
     for pattern in map(check_pattern, patterns):
-        matches = _matches(pattern, directory)
+        matches = _find_matches(pattern, directory)
         if not matches:
-            raise TaskFailed(f"no output file matches {pattern!r}; {_content_of(directory)}")
+            raise TaskFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
         files: dict[str, Path] = {}
         for name, path in matches.items():
-            files |= list_files(path, name) if path in old and path.is_dir() else {name: path}
-        changed = {name: path for name, path in files.items() if old.get(path) != _state_of(path)}
+            files |= list_files(path, name) if path in baseline and path.is_dir() else {name: path}
+        changed = {name: path for name, path in files.items() if baseline.get(path) != _file_state(path)}
         if not changed:
             raise TaskFailed(f"the task has not written or changed a file that matches {pattern!r}")
-        found |= changed
-    return found
+        outputs |= changed
+    return outputs
 
 
-def find_old(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
+def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
     """Return the files and directories that match the patterns before a task begins, and what is in the directories."""
-    found: dict[Path, FileState] = {}
+    states: dict[Path, FileState] = {}
     for pattern in patterns:
-        for path in _matches(pattern, directory).values():
-            for one in (path, *list_files(path).values()):
-                found[one] = _state_of(one)
-    return found
+        for path in _find_matches(pattern, directory).values():
+            for entry in (path, *list_files(path).values()):
+                states[entry] = _file_state(entry)
+    return states
 
 
-def _matches(pattern: str, directory: Path) -> dict[str, Path]:
+def _find_matches(pattern: str, directory: Path) -> dict[str, Path]:
     exact = os.path.lexists(directory / pattern)  # this may be a name that contains [ or *
     names = [pattern] if exact else expand_pattern(pattern, directory)
     matches = {}
@@ -506,17 +506,17 @@ def _matches(pattern: str, directory: Path) -> dict[str, Path]:
     return matches
 
 
-def _state_of(path: Path) -> FileState:
-    found = path.stat()
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+def _file_state(path: Path) -> FileState:
+    status = path.stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _content_of(directory: Path) -> str:
+def _describe_contents(directory: Path) -> str:
     names = sorted(os.listdir(directory))
     if not names:
         return "the directory of the task is empty"
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return f"the directory of the task contains {', '.join(names[:_SHOWN])}{more}"
+    more = f" and {len(names) - _MAX_NAMES_IN_ERROR} more" if len(names) > _MAX_NAMES_IN_ERROR else ""
+    return f"the directory of the task contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{more}"
 
 
 class TaskFiles(Mapping[str, Path]):
@@ -546,7 +546,7 @@ class TaskFiles(Mapping[str, Path]):
         self._unpacked: dict[str, Path] = {}
         self.outputs: dict[str, tuple[str, int, int, int]] = {}
         """The digest, size, rights and time of each output file so far."""
-        self._old: dict[Path, FileState] = {}
+        self._baseline: dict[Path, FileState] = {}
 
     def __getitem__(self, name: str) -> Path:
         """Return the path of an input file or directory on this node."""
@@ -614,20 +614,20 @@ class TaskFiles(Mapping[str, Path]):
 
     def note_old(self, patterns: Sequence[str], directory: Path) -> None:
         """Note which files match the patterns before the task begins, so that ``add_matching`` adds only its own."""
-        self._old = find_old(patterns, directory)
+        self._baseline = scan_baseline(patterns, directory)
 
     def add_matching(self, patterns: Sequence[str], directory: Path) -> None:
         """Add the files that match the patterns, and that the task has written or changed.
 
         Raises like ``find_outputs`` and ``add``.
         """
-        found = find_outputs(patterns, directory, self._old)
-        if len(found) <= _LISTED:
-            for name, path in found.items():
+        outputs = find_outputs(patterns, directory, self._baseline)
+        if len(outputs) <= _ARCHIVE_THRESHOLD:
+            for name, path in outputs.items():
                 self.add(path, name)
             return
         files: dict[str, Path] = {}
-        for name, path in found.items():
+        for name, path in outputs.items():
             files |= archive_entries(path, name)
         self._store_archive(files, TASK_DIR)
 
@@ -640,11 +640,11 @@ class TaskFiles(Mapping[str, Path]):
             archive.unlink(missing_ok=True)
 
     def _store(self, source: Path, name: str) -> None:
-        found = source.stat()
-        mode = _mode_of(source, name) & 0o777
+        status = source.stat()
+        mode = _effective_mode(source, name) & 0o777
         # It may be executable only because it is a single input file, or a copy of one.
-        if mode == _INPUT_MODE and not all(one.endswith("/") for one, _ in self._inputs.values()):
+        if mode == _INPUT_MODE and not all(entry.endswith("/") for entry, _ in self._inputs.values()):
             with source.open("rb") as file:
-                mode = mode if file.read(4).startswith(_PROGRAM_STARTS) else 0o600
-        time_ns = max(-_MAX_TIME_NS, min(found.st_mtime_ns, _MAX_TIME_NS))
-        self.outputs[name] = (self._put(source), found.st_size, mode, time_ns)
+                mode = mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else 0o600
+        time_ns = max(-_MAX_TIME_NS, min(status.st_mtime_ns, _MAX_TIME_NS))
+        self.outputs[name] = (self._put(source), status.st_size, mode, time_ns)

@@ -80,9 +80,9 @@ class TaskKind:
         """Refuse environment variables if the kind does not allow them. Raises ``InvalidArguments``."""
         if names and not self.env:
             # If possible, name a variable that the user has set, and not the internal one.
-            shown = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
+            example = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
             raise InvalidArguments(
-                f"{self.name} accepts no environment variables, got {shown[:80]}", try_="leave out --env"
+                f"{self.name} accepts no environment variables, got {example[:80]}", try_="leave out --env"
             )
 
 

@@ -60,13 +60,13 @@ def enter(program: MainProgram, directory: Path | None) -> None:
         program: the main program.
         directory: contains copies of the program's files; None if the interpreter uses the original files.
     """
-    before = entered()[1] or MainProgram()
-    if program is before:
+    previous = entered()[1] or MainProgram()
+    if program is previous:
         return
     new = program.definitions
     for name in _definitions.keys() | new.keys():
         # The program has changed or deleted it, and no call has brought the new value yet.
-        if _definitions.get(name) != new.get(name) and _note_stamp(name, program.stamps.get(name)):
+        if _definitions.get(name) != new.get(name) and _update_stamp(name, program.stamps.get(name)):
             _variables.pop(name, None)
             shared.pop(name, None)
     _definitions.clear()
@@ -76,11 +76,11 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     if directory is None and os.access(program.executable, os.X_OK):
         # Programs that a function starts with this interpreter need the packages of the submitter.
         sys.executable = program.executable
-    if program.recursion_limit != before.recursion_limit:
+    if program.recursion_limit != previous.recursion_limit:
         sys.setrecursionlimit(program.recursion_limit)
-    if program.authkey != before.authkey and program.authkey:
+    if program.authkey != previous.authkey and program.authkey:
         import_module("multiprocessing").current_process().authkey = program.authkey
-    if program.decimal_context not in (b"", before.decimal_context):
+    if program.decimal_context not in (b"", previous.decimal_context):
         import decimal  # not at the top, because few programs need it
 
         decimal.setcontext(pickle.loads(program.decimal_context))
@@ -107,8 +107,8 @@ def _find_copy(file: str, directory: Path | None) -> str:
     Copies have the same path relative to a directory that contains the original file, which may have any depth.
     """
     parts = Path(file).parts[1:]
-    copies = (directory.joinpath(*parts[start:]) for start in range(len(parts))) if directory else ()
-    return next((str(copy) for copy in copies if copy.is_file()), file)
+    candidates = (directory.joinpath(*parts[start:]) for start in range(len(parts))) if directory else ()
+    return next((str(copy) for copy in candidates if copy.is_file()), file)
 
 
 # --- before the first call --------------------------------------------------------------------------------------------
@@ -210,8 +210,8 @@ def add_advice(error: BaseException) -> None:
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
-    of_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
-    if (cannot_copy or cannot_import or of_django) and not (entered()[1] or MainProgram()).setup.source:
+    is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
+    if (cannot_copy or cannot_import or is_django) and not (entered()[1] or MainProgram()).setup.source:
         note = (
             "your main program has not run in the process of this call\n"
             f"try: define classes in a module, and make settings in RaftExecutor(initializer=FUNCTION){spawn_advice()}"
@@ -232,14 +232,14 @@ def _imported_module(trace: TracebackType | None) -> str:
 
 def _load_definition(name: str) -> Any:
     """Return something that the main program has defined. This is ``__main__.__getattr__``."""
-    step = name, get_ident()
-    if name not in _definitions or step in _loading:
+    key = name, get_ident()
+    if name not in _definitions or key in _loading:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
-    _loading.add(step)
+    _loading.add(key)
     try:
         value = load(_definitions[name])
     finally:
-        _loading.discard(step)
+        _loading.discard(key)
     return _variables.setdefault(name, shared.setdefault(name, value))
 
 
@@ -290,25 +290,25 @@ def attribute(name: str, tracker_id: str) -> Any:
     Args:
         tracker_id: cloudpickle's id of a class, to find classes that refer to each other; empty for functions.
     """
-    found = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
-    return getattr(MAIN, name) if found is None else found
+    cls = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
+    return getattr(MAIN, name) if cls is None else cls
 
 
-def _note_stamp(name: str, stamp: str | None) -> bool:
+def _update_stamp(name: str, stamp: str | None) -> bool:
     """Record the stamp of a value that the program has sent. Return whether it is new; None always is."""
     is_new = stamp is None or _stamps.get(name) != stamp
     _stamps[name] = stamp
     return is_new
 
 
-def _changed(
+def _select_changed(
     values: Mapping[str, Any], stamps: Mapping[str, str], present: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
     """Return the variables that must be assigned: the program has changed them, or they are not `present`."""
     return {
         name: value
         for name, value in values.items()
-        if _note_stamp(prefix + name, stamps.get(name)) or name not in present
+        if _update_stamp(prefix + name, stamps.get(name)) or name not in present
     }
 
 
@@ -316,7 +316,7 @@ def _set_globals(function: FunctionType, state: Any) -> None:
     """Assign the global variables in cloudpickle's state of a function, and remove them from it."""
     used, state[1]["__globals__"] = state[1]["__globals__"], {}
     if function.__globals__ is _variables:  # otherwise a decorator of another module has made the function
-        used = _changed(used, state[1].pop("_stamps", {}), _variables)
+        used = _select_changed(used, state[1].pop("_stamps", {}), _variables)
     function.__globals__.update(used)
 
 
@@ -347,7 +347,7 @@ def set_attributes(cls: type, state: Any) -> None:
 def set_class(cls: type, state: Any) -> None:
     """Finish a class that is an attribute of ``__main__``. Its attributes stay like global variables."""
     attributes, stamps = state
-    set_attributes(cls, (_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
+    set_attributes(cls, (_select_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
     _variables[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 

@@ -17,7 +17,7 @@ from types import FunctionType, ModuleType
 from raftd.tasks import call_warnings
 from raftd.tasks.surroundings import OF_PROJECT, own_modules
 
-_OF_SDK = {
+_SDK_DEPENDENCIES = {
     "blake3",
     "cloudpickle",
     "cryptography",
@@ -40,12 +40,12 @@ _compared: set[str] = set()
 
 def imported() -> dict[str, tuple[str, str]]:
     """Return the names and versions of the packages that this program has imported, each by one of its modules."""
-    loaded, left_out = set(sys.modules), _OF_SDK.difference(_named_by_program()).union(OF_PROJECT)
+    loaded, ignored = set(sys.modules), _SDK_DEPENDENCIES.difference(_used_by_program()).union(OF_PROJECT)
     for directory in filter(os.path.isdir, map(_absolute, sys.path)):
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
             module = min(modules & loaded, default="")
-            is_new = module and module not in _imported and left_out.isdisjoint(modules)
-            if is_new and _comes_from(module, package) and (version := _field(package, "Version")):
+            is_new = module and module not in _imported and ignored.isdisjoint(modules)
+            if is_new and _is_provided_by(module, package) and (version := _field(package, "Version")):
                 _imported[module] = _field(package, "Name"), version
     return dict(_imported)
 
@@ -54,27 +54,29 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
     """Warn the caller about each of its `imported` packages that has another version here. Compare each only once."""
     for module in sorted(packages.keys() - _compared):
         _compared.add(module)
-        name, theirs = packages[module]
-        found = [_field(one, "Version") for one in distributions(name=name) if _comes_from(module, one)]
-        if any(found) and theirs not in found:
-            cure = f"install {name}=={theirs} there, or send your versions with RaftExecutor(project='.')"
+        name, version = packages[module]
+        local = [
+            _field(dist, "Version") for dist in distributions(name=name) if _is_provided_by(module, dist)
+        ]
+        if any(local) and version not in local:
+            hint = f"install {name}=={version} there, or send your versions with RaftExecutor(project='.')"
             if in_project:
-                cure = f"put {name}=={theirs} into the project's packages, or run this program with those"
-            text = f"{name} is {theirs} in this program, but {found[0]} on the node {node}, so results may differ"
-            call_warnings.warn_once(f"{name} {found[0]}", f"{text}\ntry: {cure}")
+                hint = f"put {name}=={version} into the project's packages, or run this program with those"
+            text = f"{name} is {version} in this program, but {local[0]} on the node {node}, so results may differ"
+            call_warnings.warn_once(f"{name} {local[0]}", f"{text}\ntry: {hint}")
 
 
 @lru_cache(maxsize=64)
-def _packages_in(directory: str, _changed_ns: int) -> list[tuple[Distribution, set[str]]]:
+def _packages_in(directory: str, _mtime_ns: int) -> list[tuple[Distribution, set[str]]]:
     """Return the packages in a directory with their modules. They are read again if the directory has changed."""
-    found = []
+    packages = []
     for package in distributions(path=[directory]):
         # Debian's packages have no RECORD.
         names = _MODULE.findall(_read(package, "RECORD")) or _read(package, "top_level.txt").split()
         names = names or [_field(package, "Name").lower().replace("-", "_")]
         # Python imports private modules such as _distutils_hack at each start.
-        found.append((package, {name.replace("/", ".") for name in names if not name.startswith("_")}))
-    return found
+        packages.append((package, {name.replace("/", ".") for name in names if not name.startswith("_")}))
+    return packages
 
 
 def _absolute(path: str) -> str:
@@ -92,21 +94,21 @@ def _read(package: Distribution, file: str) -> str:
 
 
 def _field(package: Distribution, name: str) -> str:
-    found = re.search(
+    match = re.search(
         rf"^{name}: *(\S+)", _read(package, "METADATA") or _read(package, "PKG-INFO"), re.MULTILINE
     )
-    return found[1] if found else ""
+    return match[1] if match else ""
 
 
-def _comes_from(module: str, package: Distribution) -> bool:
+def _is_provided_by(module: str, package: Distribution) -> bool:
     """Return whether an import finds the module of this package, and not one that is earlier in ``sys.path``."""
     top, directory = module.partition(".")[0], _absolute(str(package.locate_file("")))
     first, own = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])
     return bool(first and own and _absolute(first.origin or "") == _absolute(own.origin or ""))
 
 
-def _named_by_program() -> set[str]:
-    """Return those of `_OF_SDK` whose modules, classes or functions are in global variables of the program."""
+def _used_by_program() -> set[str]:
+    """Return those of `_SDK_DEPENDENCIES` whose modules, classes or functions are in global variables of the program."""
     names = {
         f"{object.__getattribute__(value, '__dict__').get('__name__')}."  # `value.__name__` would load a lazy module
         if issubclass(type(value), ModuleType)
@@ -115,4 +117,4 @@ def _named_by_program() -> set[str]:
         for value in list(vars(module).values())
         if issubclass(type(value), ModuleType | FunctionType | type)
     }
-    return {one for one in _OF_SDK if any(name.startswith(f"{one}.") for name in names)}
+    return {package for package in _SDK_DEPENDENCIES if any(name.startswith(f"{package}.") for name in names)}

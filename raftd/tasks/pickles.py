@@ -42,12 +42,12 @@ _LOOKUPS = frozenset(("eval", "exec", "globals"))
 
 def by_value_modules() -> AbstractSet[str]:
     """Return the modules that the user has registered with ``cloudpickle.register_pickle_by_value``."""
-    users = sys.modules.get("cloudpickle.cloudpickle")  # it may be another version than ours
-    found: AbstractSet[str] = getattr(users, "_PICKLE_BY_VALUE_MODULES", frozenset())
-    return found
+    module = sys.modules.get("cloudpickle.cloudpickle")  # it may be another version than ours
+    names: AbstractSet[str] = getattr(module, "_PICKLE_BY_VALUE_MODULES", frozenset())
+    return names
 
 
-_RESTORING = frozenset(
+_RECONSTRUCTORS = frozenset(
     value
     for module in (cloudpickle, main_program)
     for value in vars(module).values()
@@ -74,9 +74,9 @@ def _reduce_code(code: CodeType) -> tuple[Any, ...]:
 
 def _reduce_cached_function(function: Any) -> Any:
     """Write a function with a ``functools.lru_cache`` like other functions, and not always only its name."""
-    found = cloudpickle._lookup_module_and_qualname(function)
-    if found is not None and not (
-        found[0].__name__ in MAIN_NAMES or cloudpickle._is_registered_pickle_by_value(found[0])
+    origin = cloudpickle._lookup_module_and_qualname(function)
+    if origin is not None and not (
+        origin[0].__name__ in MAIN_NAMES or cloudpickle._is_registered_pickle_by_value(origin[0])
     ):
         return function.__reduce__()
     tracker_id = cloudpickle._get_or_create_tracker_id(function)
@@ -106,41 +106,41 @@ def _reduce_class(cls: type) -> tuple[Any, ...]:
             namespace["__slots__"] = vars(cls)["__slots__"]
     elif issubclass(cls, Enum):
         reduced[2][0][main_program.MEMBERS] = {
-            name: {key: value for key, value in vars(member).items() if key not in _OF_ENUM}
+            name: {key: value for key, value in vars(member).items() if key not in _ENUM_INTERNALS}
             for name, member in cls.__members__.items()
         }
     return *reduced[:-1], main_program.set_attributes
 
 
-_OF_ENUM = frozenset(("_value_", "_name_", "_sort_order_", "_inverted_", "__objclass__"))
+_ENUM_INTERNALS = frozenset(("_value_", "_name_", "_sort_order_", "_inverted_", "__objclass__"))
 
 
-_NAMED = FunctionType, type, _lru_cache_wrapper
+_NAMED_TYPES = FunctionType, type, _lru_cache_wrapper
 
 
 def _has_name(value: Any, names: Mapping[str, object]) -> bool:
     """Return whether this is a function or class of the main program, and `names` has it under its own name."""
-    if not issubclass(type(value), _NAMED) or value.__module__ not in MAIN_NAMES:
+    if not issubclass(type(value), _NAMED_TYPES) or value.__module__ not in MAIN_NAMES:
         return False
     name, *inner = value.__qualname__.split(".")
-    found = names.get(name)
+    target = names.get(name)
     for part in inner:
-        found = getattr(found, part, None)
-    return found is value
+        target = getattr(target, part, None)
+    return target is value
 
 
 Reducers: TypeAlias = Mapping[type, Callable[[Any], Any]]
-_further: ContextVar[Reducers | None] = ContextVar("reducers", default=None)
+_extra_reducers: ContextVar[Reducers | None] = ContextVar("reducers", default=None)
 
 
 @contextmanager
 def using(reducers: Reducers) -> Iterator[None]:
     """Add entries to the ``dispatch_table`` of all picklers that this thread creates in the block."""
-    token = _further.set(reducers)
+    token = _extra_reducers.set(reducers)
     try:
         yield
     finally:
-        _further.reset(token)
+        _extra_reducers.reset(token)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
@@ -156,8 +156,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
     )
 
     def __init__(self, file: Any) -> None:
-        if further := _further.get():
-            self.__dict__["dispatch_table"] = {**self.dispatch_table, **further}
+        if reducers := _extra_reducers.get():
+            self.__dict__["dispatch_table"] = {**self.dispatch_table, **reducers}
         super().__init__(file)
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
@@ -170,7 +170,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
 # --- calls ------------------------------------------------------------------------------------------------------------
 
 
-class _ResultOf:
+class _DeferredCall:
     """Stands for the result of a function that is called when the pickle is read."""
 
     def __init__(self, function: Any, args: tuple[Any, ...] = ()) -> None:
@@ -183,16 +183,16 @@ class _ResultOf:
 _LOCKS: dict[type, Any] = {type(create()): create for create in (threading.Lock, threading.RLock)}
 """Each process has its own locks among the global variables, as in a process pool."""
 
-_VARIABLES = _ResultOf(main_program.variables, (False,))
-_ALL_VARIABLES = _ResultOf(main_program.variables, (True,))
+_VARIABLES = _DeferredCall(main_program.variables, (False,))
+_ALL_VARIABLES = _DeferredCall(main_program.variables, (True,))
 
 
 def stamp(value: Any) -> str:
     """Return a text that changes if the program changes the value. Raises what pickling the value raises."""
     # The first two cases only save time.
-    if type(value) in _SIMPLE and sys.getsizeof(value) < 100:
+    if type(value) in _SCALAR_TYPES and sys.getsizeof(value) < 100:
         return repr(value)
-    if _is_of_main(value) and not any(_state_of(value)):
+    if _is_main_function(value) and not any(_function_state(value)):
         return _name_and_code(value)
     from raftd.base.digests import digest_of  # not at the top: the Python of a task may lack blake3
 
@@ -206,7 +206,7 @@ def stamp(value: Any) -> str:
     return digest_of("".join(digests).encode())[:32]
 
 
-def _is_of_main(value: object) -> bool:
+def _is_main_function(value: object) -> bool:
     return type(value) is FunctionType and value.__globals__ is vars(sys.modules["__main__"])
 
 
@@ -223,7 +223,7 @@ def _name_and_code(function: FunctionType) -> str:
     return f"{function.__name__}.{cloudpickle._get_or_create_tracker_id(function.__code__)}"
 
 
-def _state_of(function: FunctionType) -> tuple[Any, ...]:
+def _function_state(function: FunctionType) -> tuple[Any, ...]:
     return function.__defaults__, function.__kwdefaults__, vars(function), function.__closure__
 
 
@@ -231,8 +231,8 @@ class _StampPickler(_Pickler):
     """Writes a pickle that is only hashed. Classes and global variables are left out: they have their own stamps."""
 
     def reducer_override(self, value: Any) -> Any:
-        if _is_of_main(value):
-            return str, (_name_and_code(value),), _state_of(value)
+        if _is_main_function(value):
+            return str, (_name_and_code(value),), _function_state(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
             return str, (cloudpickle._get_or_create_tracker_id(value),)
         return (str, (id(value),)) if _is_sentinel(value) else super().reducer_override(value)
@@ -290,7 +290,7 @@ class CallPickler(_Pickler):
     def reducer_override(self, value: Any) -> Any:
         """See ``pickle.Pickler.reducer_override``."""
         if isinstance(value, FunctionType):
-            if value in _RESTORING:
+            if value in _RECONSTRUCTORS:
                 return NotImplemented  # pickle writes its name
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
@@ -299,10 +299,10 @@ class CallPickler(_Pickler):
             if not self.is_attribute(value):
                 return reduced
             # Descriptions of the class, such as ``__dataclass_fields__``, are large and never hold a function's state.
-            own = {name: one for name, one in attributes.items() if name[:2] != "__" or callable(one)}
-            stamps = self._stamps_of(own, "the attribute {} of the class {}", value)
+            stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
+            stamps = self._stamp_all(stateful, "the attribute {} of the class {}", value)
             return create, values, (attributes, stamps), None, None, main_program.set_class
-        if type(value) is _ResultOf:
+        if type(value) is _DeferredCall:
             return value.__reduce__()  # at once, because looking into the dispatch table takes long
         if _is_sentinel(value):
             return main_program.sentinel, (type(value), id(value))
@@ -315,7 +315,7 @@ class CallPickler(_Pickler):
         if (warning := _shared_memory_warning(array)) and type(array) not in self.dispatch_table:
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
-    def _stamps_of(self, values: Mapping[str, Any], what: str, owner: Any) -> dict[str, str]:
+    def _stamp_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, str]:
         """Return the stamps of variables by name. If one cannot be pickled, raise a PicklingError that names it."""
         for name, value in values.items():
             try:
@@ -324,10 +324,10 @@ class CallPickler(_Pickler):
             except InvalidArguments:  # it has better advice
                 raise
             except Exception as error:  # pickling runs code of the user's classes, which can raise anything
-                what = what.format(name, owner.__qualname__)
+                label = label.format(name, owner.__qualname__)
                 spawn = main_program.spawn_advice()
                 raise pickle.PicklingError(
-                    _NOT_PICKLABLE.format(what=what, error=error, spawn=spawn)
+                    _NOT_PICKLABLE.format(what=label, error=error, spawn=spawn)
                 ) from error
         return {name: self._stamps[id(value)][1] for name, value in values.items()}
 
@@ -337,20 +337,20 @@ class CallPickler(_Pickler):
 
     def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
         """Return how to write a function whose code must be sent."""
-        create, (code, variables, *rest), state, *_, finish = super()._dynamic_function_reduce(function)
-        finish = main_program.set_function if self.is_attribute(function) else finish
+        create, (code, variables, *rest), state, *_, setter = super()._dynamic_function_reduce(function)
+        setter = main_program.set_function if self.is_attribute(function) else setter
         if function.__globals__ is self.main:
             used = state[1]["__globals__"]
             for name, value in list(used.items()):
                 if name in OF_MODULE:
                     del used[name]
                 elif type(value) in _LOCKS:
-                    used[name] = _ResultOf(_LOCKS[type(value)])
+                    used[name] = _DeferredCall(_LOCKS[type(value)])
             if not _LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
                 variables = _ALL_VARIABLES
-        return self._add_globals(function, (create, (code, variables, *rest)), state, finish)
+        return self._add_globals(function, (create, (code, variables, *rest)), state, setter)
 
-    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         """Return how to write a function, with stamps, so that the interpreter keeps what has not changed.
 
         Args:
@@ -359,18 +359,18 @@ class CallPickler(_Pickler):
             finish: the function that sets the state.
         """
         if function.__globals__ is self.main:
-            what = "the global variable {}, which the function {} uses,"
+            label = "the global variable {}, which the function {} uses,"
             # Further names of the same objects must arrive together with them, or they would get other copies.
             used = state[1]["__globals__"]
-            if ids := {id(one) for one in used.values() if type(one) not in _NEVER_COPIED}:
-                used.update({name: one for name, one in self.main.copy().items() if id(one) in ids})
-            state[1]["_stamps"] = self._stamps_of(used, what, function)
-            if finish is not main_program.set_function:
-                state, finish = ((), state), main_program.set_defined_function
-        if finish is main_program.set_function:
-            [known_as] = self._stamps_of({"": function}, "a default or closure of {1}", function).values()
-            call = cloudpickle._lookup_class_or_track, (known_as, _ResultOf(*call))
-        return *call, state, None, None, finish
+            if ids := {id(item) for item in used.values() if type(item) not in _NEVER_COPIED}:
+                used.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
+            state[1]["_stamps"] = self._stamp_all(used, label, function)
+            if setter is not main_program.set_function:
+                state, setter = ((), state), main_program.set_defined_function
+        if setter is main_program.set_function:
+            [tracker_id] = self._stamp_all({"": function}, "a default or closure of {1}", function).values()
+            call = cloudpickle._lookup_class_or_track, (tracker_id, _DeferredCall(*call))
+        return *call, state, None, None, setter
 
 
 class NamePickler(CallPickler):
@@ -382,10 +382,10 @@ class NamePickler(CallPickler):
             return value.__qualname__
         return super().reducer_override(value)
 
-    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         if function.__globals__ is self.main:
             state[1]["__globals__"] = {}
-        return *call, state, None, None, finish
+        return *call, state, None, None, setter
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -407,8 +407,8 @@ class _ResultPickler(_Pickler):
         return super().reducer_override(value)
 
 
-_SIMPLE = frozenset((int, float, complex, bool, str, bytes, type(None)))
-_NEVER_COPIED = _SIMPLE | {FunctionType, ModuleType, type}
+_SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
+_NEVER_COPIED = _SCALAR_TYPES | {FunctionType, ModuleType, type}
 """For values of these types, it makes no difference whether they arrive in an interpreter twice."""
 
 
@@ -421,7 +421,7 @@ class WithReducers(NamedTuple):
 
 def dump_result(value: object) -> bytes:
     """Return the pickled result of a call."""
-    if type(value) in _SIMPLE:
+    if type(value) in _SCALAR_TYPES:
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # creating a pickler takes ten times as long
     if type(value) is WithReducers:
         with using(value.reducers):
@@ -433,21 +433,21 @@ def dump_result(value: object) -> bytes:
 
 # --- definitions ------------------------------------------------------------------------------------------------------
 
-DEFINITION_BYTES = 64 * 1024
+MAX_DEFINITION_BYTES = 64 * 1024
 """The maximum size of a pickled definition. Picklers write to their file whenever they have this much."""
 
-_CHEAP = {*sys.stdlib_module_names, *MAIN_NAMES, "numpy", "raftd"}
+_CHEAP_PACKAGES = {*sys.stdlib_module_names, *MAIN_NAMES, "numpy", "raftd"}
 """Packages whose objects can be pickled quickly if they are small. Others may take seconds, such as Keras models."""
 
 
-class _NotSentError(Exception):
+class _TooExpensiveError(Exception):
     """A definition is too large, or it may take long to pickle it."""
 
 
 class _LimitedBuffer(io.BytesIO):
     def write(self, data: Any) -> int:
-        if self.tell() + len(data) > DEFINITION_BYTES:
-            raise _NotSentError
+        if self.tell() + len(data) > MAX_DEFINITION_BYTES:
+            raise _TooExpensiveError
         return super().write(data)
 
 
@@ -473,17 +473,17 @@ class _DefinitionPickler(CallPickler):
     def _warn_if_shared(self, array: Any) -> None:
         """Do not warn: definitions are sent also if no call uses them."""
 
-    def _add_globals(self, function: FunctionType, call: Any, state: Any, finish: Any) -> tuple[Any, ...]:
+    def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         """Write only the names of the global variables that a function uses. They have their own definitions."""
         if function.__globals__ is self.main:
             names = tuple(state[1]["__globals__"])
             state[1]["__globals__"] = {}
             return *call, (names, state), None, None, main_program.set_defined_function
-        return *call, state, None, None, finish
+        return *call, state, None, None, setter
 
 
 def _check_cost(value: object, *, is_needed: bool) -> None:
-    """Raise `_NotSentError` if an object is large, or if it may take long to pickle it.
+    """Raise `_TooExpensiveError` if an object is large, or if it may take long to pickle it.
 
     Args:
         is_needed: whether it belongs to a function or class. Calls contain these completely, however long that takes.
@@ -492,17 +492,17 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
     size_bytes = getattr(value, "nbytes", None)  # numpy has it
     if (
         isinstance(value, io.IOBase)  # cloudpickle would read the whole file
-        or not (is_needed or package in _CHEAP or own_places(sys.modules[package]))
-        or (size_bytes if isinstance(size_bytes, int) else sys.getsizeof(value)) > DEFINITION_BYTES
+        or not (is_needed or package in _CHEAP_PACKAGES or own_places(sys.modules[package]))
+        or (size_bytes if isinstance(size_bytes, int) else sys.getsizeof(value)) > MAX_DEFINITION_BYTES
     ):
-        raise _NotSentError
+        raise _TooExpensiveError
 
 
 def dump_definition(value: object) -> tuple[bytes, str] | None:
     """Return a pickled attribute of ``__main__`` and its stamp; None if it is large or cannot be pickled."""
     buffer = _LimitedBuffer()
     if type(value) in _LOCKS:
-        value = _ResultOf(_LOCKS[type(value)])
+        value = _DeferredCall(_LOCKS[type(value)])
     try:
         _check_cost(value, is_needed=isinstance(value, FunctionType | type))
         _DefinitionPickler(buffer, value).dump(value)

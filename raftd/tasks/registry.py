@@ -63,9 +63,9 @@ class Registry:
         known = self.opt_in_kinds
         for name in allow:
             if name not in known:
-                why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+                detail = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
-                    f"--allow {name}: this is not one of the kinds that need --allow{why}",
+                    f"--allow {name}: this is not one of the kinds that need --allow{detail}",
                     try_=" ".join(f"--allow {kind}" for kind in known),
                 )
 
@@ -90,11 +90,11 @@ class Registry:
         known = sorted({*offered, *self.kinds})
         import difflib  # not at the top, because slots load this module and never need difflib
 
-        close = difflib.get_close_matches(name, known, n=1)
-        meant = f"did you mean {close[0]}? " if close else ""
+        matches = difflib.get_close_matches(name, known, n=1)
+        suggestion = f"did you mean {matches[0]}? " if matches else ""
         return UnknownKind(
             f"no node has ever offered tasks of kind {name!r}",
-            try_=f"{meant}the kinds are: {', '.join(known)}",
+            try_=f"{suggestion}the kinds are: {', '.join(known)}",
         )
 
     def find(self, name: str) -> TaskKind:
@@ -102,8 +102,10 @@ class Registry:
         kind = self.kinds.get(name)
         if kind is not None:
             return kind
-        why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
-        raise UnknownKind(f"no task kind {name!r}{why}", try_=f"known kinds: {' '.join(sorted(self.kinds))}")
+        detail = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+        raise UnknownKind(
+            f"no task kind {name!r}{detail}", try_=f"known kinds: {' '.join(sorted(self.kinds))}"
+        )
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
         """Check a submission.
@@ -134,13 +136,13 @@ def load() -> Registry:
 
     kinds = dict(builtin.KINDS)
     broken: dict[str, str] = {}
-    taken = {kind: f"{builtin.__name__}:{kind.replace('-', '_')}" for kind in kinds}
-    for point in sorted(entry_points(group=GROUP), key=lambda point: (point.name, point.value)):
-        owner = taken.setdefault(point.name, point.value)
-        if point.name not in kinds:
-            _load_into(point, kinds, broken)
-        elif point.value != owner:
-            broken[point.name] = f"the name is taken by {owner}; {point.value} is not used"
+    owners = {kind: f"{builtin.__name__}:{kind.replace('-', '_')}" for kind in kinds}
+    for entry in sorted(entry_points(group=GROUP), key=lambda entry: (entry.name, entry.value)):
+        owner = owners.setdefault(entry.name, entry.value)
+        if entry.name not in kinds:
+            _load_into(entry, kinds, broken)
+        elif entry.value != owner:
+            broken[entry.name] = f"the name is taken by {owner}; {entry.value} is not used"
     return Registry(kinds, broken)
 
 
@@ -152,24 +154,24 @@ def find(name: str) -> TaskKind:
         # Not at the top, because this import is slow (see `load`).
         from importlib.metadata import entry_points
 
-        for point in sorted(entry_points(group=GROUP, name=name), key=lambda point: point.value):
+        for entry in sorted(entry_points(group=GROUP, name=name), key=lambda entry: entry.value):
             if name not in kinds:
-                _load_into(point, kinds, broken)
+                _load_into(entry, kinds, broken)
     return Registry(kinds, broken).find(name)
 
 
-def _load_into(point: EntryPoint, kinds: dict[str, TaskKind], broken: dict[str, str]) -> None:
+def _load_into(entry: EntryPoint, kinds: dict[str, TaskKind], broken: dict[str, str]) -> None:
     try:
-        kind = point.load()
+        kind = entry.load()
     except (Exception, SystemExit) as error:  # a third-party module must not stop the node
-        broken[point.name] = f"{type(error).__name__}: {error}"
+        broken[entry.name] = f"{type(error).__name__}: {error}"
         return
     if not isinstance(kind, TaskKind):
-        broken[point.name] = f"{point.value} is not declared with @task"
-    elif kind.name != point.name:
-        broken[point.name] = (
-            f"the entry point has the name {point.name!r}, but {point.value} is declared with @task({kind.name!r}); "
+        broken[entry.name] = f"{entry.value} is not declared with @task"
+    elif kind.name != entry.name:
+        broken[entry.name] = (
+            f"the entry point has the name {entry.name!r}, but {entry.value} is declared with @task({kind.name!r}); "
             "both names must be equal"
         )
     else:
-        kinds[point.name] = kind
+        kinds[entry.name] = kind

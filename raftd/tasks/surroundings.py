@@ -147,9 +147,9 @@ class Surroundings(Struct):
             raise TaskFailed(f"this node cannot use the directory {self.cwd} of the submitter")
         return None
 
-    def environment(self, of_node: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the environment variables of the task. ``of_node`` are those of its node."""
-        return of_node | self.env if self.with_node_env else self.env
+    def environment(self, node_env: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the environment variables of the task. ``node_env`` are those of its node."""
+        return node_env | self.env if self.with_node_env else self.env
 
 
 def encode(surroundings: Surroundings) -> bytes:
@@ -157,7 +157,7 @@ def encode(surroundings: Surroundings) -> bytes:
     return msgpack.encode(replace(surroundings, version=__version__))
 
 
-class _Sender(Struct):
+class _VersionHeader(Struct):
     """The part of ``Surroundings`` that every version can read."""
 
     version: str = ""
@@ -168,7 +168,7 @@ def _decode(data: bytes) -> Surroundings:
     try:
         return msgpack.decode(data, type=Surroundings)
     except ValidationError as error:
-        version = msgpack.decode(data, type=_Sender).version or "(unknown)"
+        version = msgpack.decode(data, type=_VersionHeader).version or "(unknown)"
         raise NotStarted(
             f"raftd {__version__} on this node cannot read the environment that a client of version {version} has "
             f"sent: {error}"
@@ -210,25 +210,25 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
             "the environment of the submitter is not in the backup from which this cluster was made"
         )
     key, position = split_surroundings(value)
-    # `_recent` is indexed by the digest and the encryption key. With the digest alone, a task that names the blob of
+    # `_cache` is indexed by the digest and the encryption key. With the digest alone, a task that names the blob of
     # another task would get the environment of that task without knowing the key.
-    found = _recent.get((digest, key))
-    if found is None:
+    runtime = _cache.get((digest, key))
+    if runtime is None:
         from raftd.tasks import cipher  # not at the top: see there
 
-        found = _decode(cipher.decrypt(find_blob(digest).read_bytes(), key))
-        if len(_recent) > 1:
-            del _recent[next(iter(_recent))]
-        _recent[digest, key] = found
-    return replace(found, env=found.env | found.further_env[int(position)]) if position else found
+        runtime = _decode(cipher.decrypt(find_blob(digest).read_bytes(), key))
+        if len(_cache) > 1:
+            del _cache[next(iter(_cache))]
+        _cache[digest, key] = runtime
+    return replace(runtime, env=runtime.env | runtime.further_env[int(position)]) if position else runtime
 
 
-_recent: dict[tuple[str, str], Surroundings] = {}
+_cache: dict[tuple[str, str], Surroundings] = {}
 """The last two ``Surroundings`` that were read, by the digest of the blob and its key."""
 
 
 @cache
-def _installed() -> tuple[str, ...]:
+def _install_dirs() -> tuple[str, ...]:
     """Return the directories of installed modules and programs."""
     import sysconfig  # not at the top, because many slots never need it
 
@@ -240,7 +240,7 @@ def _installed() -> tuple[str, ...]:
 def is_installed(path: str) -> bool:
     """Return whether a file or directory belongs to the installed modules, and not to the user's program."""
     path = os.path.join(path, "")
-    return path.startswith(_installed()) or "/site-packages/" in path or "/dist-packages/" in path
+    return path.startswith(_install_dirs()) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 OF_PROJECT = ("raftd", "raftctl", "__main__", "__mp_main__")
@@ -264,7 +264,7 @@ def own_places(module: ModuleType) -> list[str]:
     # Do not use `getattr`: some objects in `sys.modules`, such as `torch.classes`, return something for every name.
     attributes = getattr(module, "__dict__", {})
     path = attributes.get("__path__") or [attributes.get("__file__")]
-    return [place for place in path if isinstance(place, str) and not is_installed(place)]
+    return [location for location in path if isinstance(location, str) and not is_installed(location)]
 
 
 def encode_modules(files: Mapping[str, bytes]) -> bytes:
@@ -299,7 +299,7 @@ class _Program:
 
     def __init__(self) -> None:
         self.name = ""
-        self.found: Surroundings | None = None
+        self.runtime: Surroundings | None = None
         self.main: MainProgram | None = None
         self.modules = ""
         self.path: Sequence[str] | None = None
@@ -317,7 +317,7 @@ class _Program:
             self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
         self.path, self.sources = path, sources
-        sys.path[:] = [*path, *(one for one in self._base_path if one not in path)]
+        sys.path[:] = [*path, *(entry for entry in self._base_path if entry not in path)]
         importlib.invalidate_caches()
 
 
@@ -356,11 +356,11 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB in each
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None and PathFinder in sys.meta_path:  # an editable install can have a finder of its own
             others = (
-                one
-                for one in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]
-                if hasattr(one, "find_spec")
+                finder
+                for finder in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]
+                if hasattr(finder, "find_spec")
             )
-            spec = next(filter(None, (one.find_spec(fullname, path, target) for one in others)), None)
+            spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
         if spec is None or spec.origin is None or spec.origin not in _program.sources:
             return None  # Python asks the next finder for the module
         spec.loader = _SourceLoader(fullname, spec.origin)
@@ -372,8 +372,8 @@ class _SourceLoader(SourceFileLoader):
 
     def get_data(self, path: str) -> bytes:
         """Return the source code of a file as the submitter sent it. If it was not sent, read the file on this node."""
-        kept = _program.sources.get(path)
-        return super().get_data(path) if kept is None else kept
+        source = _program.sources.get(path)
+        return super().get_data(path) if source is None else source
 
     def path_stats(self, path: str) -> Mapping[str, float]:
         """Raise OSError, so that Python ignores cached bytecode: it may be of another version of the source."""
@@ -381,7 +381,7 @@ class _SourceLoader(SourceFileLoader):
 
 
 def enter(
-    found: Surroundings,
+    runtime: Surroundings,
     directory: Path,
     find_blob: FindBlob,
     *,
@@ -403,17 +403,17 @@ def enter(
             already. They replace those of the program.
     """
     _program.name = program
-    if found is _program.found:
+    if runtime is _program.runtime:
         return
-    if project is None and found.modules:
-        if found.modules != _program.modules:
-            _write_modules(find_blob(found.modules).read_bytes(), directory)
+    if project is None and runtime.modules:
+        if runtime.modules != _program.modules:
+            _write_modules(find_blob(runtime.modules).read_bytes(), directory)
             _program.set_modules((str(directory),), {})
-            _program.modules = found.modules
-    elif project is None and (found.path, found.sources) != (_program.path, _program.sources):
+            _program.modules = runtime.modules
+    elif project is None and (runtime.path, runtime.sources) != (_program.path, _program.sources):
         # Only after a change, because an initializer may have added a directory to ``sys.path``.
-        _program.set_modules(found.path, found.sources)
-    _program.found = found
+        _program.set_modules(runtime.path, runtime.sources)
+    _program.runtime = runtime
 
 
 def note_main(main: MainProgram) -> None:
@@ -426,11 +426,11 @@ def entered() -> tuple[str, MainProgram | None]:
     return _program.name, _program.main
 
 
-def _leave_name() -> None:
+def _clear_name() -> None:
     _program.name = ""
 
 
-os.register_at_fork(after_in_child=_leave_name)
+os.register_at_fork(after_in_child=_clear_name)
 
 
 def own_path() -> Sequence[str]:

@@ -68,7 +68,7 @@ class LocalSlot:
             payload=payload,
             files={name: self.store_blob(path) for name, path in (files or {}).items()},
         )
-        was = Path.cwd()
+        previous_cwd = Path.cwd()
         set_current_context(context)
         try:
             if kind.workdir:
@@ -78,7 +78,7 @@ class LocalSlot:
             return result
         finally:
             set_current_context(None)
-            os.chdir(was)
+            os.chdir(previous_cwd)
 
     def blob(self, digest: str) -> bytes:
         """Return the bytes of a stored blob."""
@@ -113,6 +113,6 @@ class LocalSlot:
 
     def make_workdir(self) -> Path:
         """Create a directory for this run. It is not removed, so that a test can look at it."""
-        made = self._directory / f"run-{self._runs}"
-        made.mkdir()
-        return made.absolute()
+        workdir = self._directory / f"run-{self._runs}"
+        workdir.mkdir()
+        return workdir.absolute()

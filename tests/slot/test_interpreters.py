@@ -310,16 +310,16 @@ async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
 
 
 REAPED = """import os, signal, sys
-from raftd.slot.children import Children
-children = Children(os.getppid())
+from raftd.slot.children import ChildReaper
+children = ChildReaper(os.getppid())
 if sys.argv[1] == "ignored":
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})
 if sys.argv[1] == "reaped":
     os.waitpid(pid, 0)
-while not children.has_ended(pid):
+while not children.has_exited(pid):
     children.wait([], 10)
-print(children.status_of(pid))"""
+print(children.pop_status(pid))"""
 
 
 @pytest.mark.parametrize(("how", "status"), [("normal", "768"), ("reaped", "None"), ("ignored", "None")])

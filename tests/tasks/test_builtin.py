@@ -128,7 +128,7 @@ def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
 
 
 def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(builtin, "PROGRESS_EVERY_S", 0.01)
+    monkeypatch.setattr(builtin, "PROGRESS_INTERVAL_S", 0.01)
     link = NoLink(tmp_path)
     builtin.sleep(TaskContext(link, task_id="t1", attempt=1, fencing_token="1.1"), ("0.03",))
     assert link.heard == sorted(link.heard)

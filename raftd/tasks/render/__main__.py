@@ -44,7 +44,7 @@ def render_frame(frame: FrameSpec, bundle_file: Path | None = None) -> Iterator[
 def main(argv: Sequence[str]) -> int:
     """Run the command line (see the top of this file). Return 2 for invalid arguments, 1 for other failures, else 0."""
     try:
-        out, bundle_file, rest = _own_options(argv)
+        out, bundle_file, rest = _split_options(argv)
         if bundle_file is not None:
             rest = [*rest, "--scene", f"blob:{_digest(bundle_file)}"]
         frame = parse_frame_args(rest)
@@ -57,21 +57,21 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-def _own_options(argv: Sequence[str]) -> tuple[Path, Path | None, list[str]]:
-    found: dict[str, Path] = {}
+def _split_options(argv: Sequence[str]) -> tuple[Path, Path | None, list[str]]:
+    paths: dict[str, Path] = {}
     rest: list[str] = []
-    words = iter(argv)
-    for word in words:
-        if word in ("--out", "--bundle"):
-            value = next(words, None)
+    args = iter(argv)
+    for arg in args:
+        if arg in ("--out", "--bundle"):
+            value = next(args, None)
             if value is None:
-                raise InvalidArguments(f"{word} needs a file")
-            found[word] = Path(value)
+                raise InvalidArguments(f"{arg} needs a file")
+            paths[arg] = Path(value)
         else:
-            rest.append(word)
-    if "--out" not in found:
+            rest.append(arg)
+    if "--out" not in paths:
         raise InvalidArguments("--out FILE is missing: the file for the tiles")
-    return found["--out"], found.get("--bundle"), rest
+    return paths["--out"], paths.get("--bundle"), rest
 
 
 def _digest(path: Path) -> str:

@@ -61,7 +61,7 @@ DATA_SUFFIXES: Final = frozenset(
 )
 """All files that Mitsuba's plugins read: XML, images, meshes, volumes, curves, measured materials and spectra."""
 
-_NATIVE_CODE: Final = tuple(
+_EXECUTABLE_MAGIC: Final = tuple(
     bytes.fromhex(magic)
     for magic in ["7f454c46", "4d5a", "feedface", "feedfacf", "cefaedfe", "cffaedfe", "cafebabe"]
 )
@@ -79,7 +79,7 @@ green and blue.
 
 SENSORS: Final = frozenset({"orthographic", "perspective", "thinlens"})
 
-_UNREPEATABLE: Final = frozenset({"block_size", "samples_per_pass", "timeout"})
+_NONDETERMINISTIC: Final = frozenset({"block_size", "samples_per_pass", "timeout"})
 """Settings of an integrator that would make pixels depend on time or on the division into tiles."""
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -145,7 +145,7 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
         size = 0
         with bundle.open(entry) as source, target.open("xb") as sink:
             while chunk := source.read(_CHUNK_BYTES):
-                if size == 0 and chunk.startswith(_NATIVE_CODE):
+                if size == 0 and chunk.startswith(_EXECUTABLE_MAGIC):
                     raise InvalidRequest(
                         f"the scene bundle has a program instead of data: {entry.filename!r}"
                     )
@@ -162,7 +162,7 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
 
 def read_scene(directory: Path) -> list[ET.Element]:
     """Return the elements of an unpacked bundle as Mitsuba reads them, for ``check_scene``. Raises like ``prepare``."""
-    return _Documents(directory.resolve()).elements
+    return _SceneParser(directory.resolve()).elements
 
 
 def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
@@ -180,26 +180,26 @@ def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
         InvalidRequest: the XML is malformed, refers to a file outside of the bundle or to a plugin that Mitsuba does
             not ship, or cannot be rendered in tiles.
     """
-    documents = _Documents(directory.resolve())
-    check_scene(documents.elements)
-    for sensor in documents.find("sensor"):
+    parser = _SceneParser(directory.resolve())
+    check_scene(parser.elements)
+    for sensor in parser.find("sensor"):
         _fit_sensor(sensor, width, height)
-    root = documents.trees[documents.fitted / ROOT_NAME]
-    [integrator] = documents.find("integrator") or [ET.SubElement(root, "integrator", type="path")]
+    root = parser.trees[parser.output_dir / ROOT_NAME]
+    [integrator] = parser.find("integrator") or [ET.SubElement(root, "integrator", type="path")]
     _fit_integrator(integrator, block_size)
-    for path, tree in documents.trees.items():
+    for path, tree in parser.trees.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         ET.ElementTree(tree).write(path, encoding="utf-8", xml_declaration=True)
-    return documents.fitted / ROOT_NAME
+    return parser.output_dir / ROOT_NAME
 
 
 def check_scene(elements: Sequence[ET.Element]) -> None:
     """Raise InvalidRequest if a scene needs a plugin that Mitsuba does not ship, or cannot be rendered in tiles."""
-    for tag, what, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
+    for tag, label, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
         for element in elements:
             if element.tag == tag and (kind := element.get("type", "")) not in kinds:
                 raise InvalidRequest(
-                    f"{what} of type {kind!r} cannot be rendered in tiles", try_=_one_of(kinds)
+                    f"{label} of type {kind!r} cannot be rendered in tiles", try_=_one_of(kinds)
                 )
     _check_plugins(elements)
     tags = [element.tag for element in elements]
@@ -209,7 +209,7 @@ def check_scene(elements: Sequence[ET.Element]) -> None:
         raise InvalidRequest(f"the scene has {count} integrators instead of one")
 
 
-class _Documents:
+class _SceneParser:
     """``scene.xml`` and the files that it includes, with checked absolute file names and without parameters.
 
     Parameters (``$name``) are replaced here and not by Mitsuba, so that Mitsuba gets exactly what was checked.
@@ -219,19 +219,19 @@ class _Documents:
 
     Attributes:
         fitted: the directory for the changed documents. Mitsuba loads these, and not those in ``root``.
-        trees: the parsed documents, by their path in ``fitted``.
+        trees: the parsed documents, by their path in ``output_dir``.
         elements: the elements of all documents, in the order in which Mitsuba reads them.
     """
 
     def __init__(self, root: Path) -> None:
-        self.fitted = root.with_name(f"{root.name}-fitted")
+        self.output_dir = root.with_name(f"{root.name}-fitted")
         self.trees: dict[Path, ET.Element] = {}
         self.elements: list[ET.Element] = []
         self._root = root
         self._parameters: dict[str, str] = {}
         # How much longer the XML may become when parameters are replaced. Without a limit, nested parameters could make
         # it grow exponentially.
-        self._room_chars = MAX_XML_BYTES
+        self._expansion_budget = MAX_XML_BYTES
         self.read(ROOT_NAME)
 
     def find(self, tag: str) -> list[ET.Element]:
@@ -245,7 +245,7 @@ class _Documents:
             The path from which Mitsuba will load the checked document. The caller writes it to this path.
         """
         source = self._root / name
-        target = self.fitted / name
+        target = self.output_dir / name
         if target in self.trees:
             return target
         if depth > MAX_INCLUDE_DEPTH:
@@ -262,19 +262,19 @@ class _Documents:
                 raise InvalidRequest("the scene adds a search path; name files relative to the scene instead")
             if element.tag == "default":
                 self._parameters.setdefault(element.get("name", ""), element.get("value", ""))
-            elif (named := filename_attribute(element)) is not None:
-                file = _inside(self._root, source, element.get(named, ""))
+            elif (key := filename_attribute(element)) is not None:
+                file = _resolve_inside(self._root, source, element.get(key, ""))
                 if element.tag == "include":
                     file = self.read(str(file.relative_to(self._root)), depth + 1)
-                element.set(named, str(file))
+                element.set(key, str(file))
         return target
 
     def _replace_parameters(self, source: Path, text: str) -> str:
         # Begin with the longest name: $sample must not replace a part of $samples.
         for name in sorted(self._parameters, key=len, reverse=True):
             count = text.count(f"${name}")
-            self._room_chars -= count * len(self._parameters[name])
-            if self._room_chars < 0:
+            self._expansion_budget -= count * len(self._parameters[name])
+            if self._expansion_budget < 0:
                 raise InvalidRequest(f"the parameters of {source.name} are longer than {MAX_XML_BYTES} bytes")
             if count:
                 text = text.replace(f"${name}", self._parameters[name])
@@ -311,7 +311,7 @@ def filename_attribute(element: ET.Element) -> str | None:
     return None
 
 
-def _inside(root: Path, document: Path, name: str) -> Path:
+def _resolve_inside(root: Path, document: Path, name: str) -> Path:
     if not name or "\0" in name or len(name.encode()) > MAX_NAME_BYTES:
         raise InvalidRequest(f"{document.name} names a file as {name[:80]!r}: this is not a path in a bundle")
     target = (root / name).resolve()
@@ -327,11 +327,11 @@ def _check_plugins(elements: Sequence[ET.Element]) -> None:
     for element in elements:
         kind = element.get("type")
         if kind is not None and kind not in shipped:
-            close = difflib.get_close_matches(kind[:80].casefold(), shipped, n=1)
+            matches = difflib.get_close_matches(kind[:80].casefold(), shipped, n=1)
             raise InvalidRequest(
                 f"the scene contains <{element.tag} type={kind[:80]!r}>, but the installed Mitsuba has no plugin with "
                 "this name for scenes",
-                try_=f'type="{close[0]}"' if close else "",
+                try_=f'type="{matches[0]}"' if matches else "",
             )
         # Mitsuba uses the name of a material as part of the path of its data file.
         if element.get("name") == "material" and set(element.get("value", "")) & set("/\\"):
@@ -345,8 +345,8 @@ def _shipped_plugins() -> frozenset[str]:
     """Return the plugins of the installed Mitsuba that a scene may use."""
     # Find the package without importing it. After an import, importlib.util.find_spec does not know its location.
     spec = PathFinder.find_spec("mitsuba")
-    places = spec.submodule_search_locations if spec is not None else None
-    files = [file for place in places or () for file in Path(place, "plugins").glob("*.*")]
+    roots = spec.submodule_search_locations if spec is not None else None
+    files = [file for root in roots or () for file in Path(root, "plugins").glob("*.*")]
     if not files:
         raise RaftdError("the renderer is not installed on this node: no plugins of Mitsuba were found")
     return frozenset(file.stem for file in files) - _UNSAFE_PLUGINS
@@ -367,7 +367,7 @@ def _fit_sensor(sensor: ET.Element, width: int, height: int) -> None:
 
 def _fit_integrator(integrator: ET.Element, block_size: int) -> None:
     for child in list(integrator):
-        if child.get("name") in _UNREPEATABLE:
+        if child.get("name") in _NONDETERMINISTIC:
             integrator.remove(child)
     ET.SubElement(integrator, "integer", name="block_size", value=str(block_size))
 

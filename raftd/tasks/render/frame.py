@@ -73,14 +73,14 @@ class FrameSpec:
     scene: str = SPHERES
 
     def __post_init__(self) -> None:
-        _in_range("width", self.width, 1, MAX_SIDE_PIXELS, "pixels")
-        _in_range("height", self.height, 1, MAX_SIDE_PIXELS, "pixels")
-        _in_range("samples", self.samples, 1, MAX_SAMPLES, "rays per pixel")
-        _in_range("seed", self.seed, 0, MAX_SEED, "")
+        _check_range("width", self.width, 1, MAX_SIDE_PIXELS, "pixels")
+        _check_range("height", self.height, 1, MAX_SIDE_PIXELS, "pixels")
+        _check_range("samples", self.samples, 1, MAX_SAMPLES, "rays per pixel")
+        _check_range("seed", self.seed, 0, MAX_SEED, "")
         _check_grid(self)
         if self.scene != SPHERES and not _BLOB.fullmatch(self.scene):
             raise InvalidArguments(
-                f"scene {_shown(self.scene)} is unknown",
+                f"scene {_quote(self.scene)} is unknown",
                 try_=f"use {SPHERES}, or blob:DIGEST with the digest of a scene bundle (64 lower-case hex digits)",
             )
 
@@ -103,8 +103,8 @@ class FrameSpec:
                 f"{self.tile_count - 1}"
             )
         row, column = divmod(index, self.tiles_x)
-        left, right = (_cut(column + i, self.width, self.tiles_x) for i in (0, 1))
-        top, bottom = (_cut(row + i, self.height, self.tiles_y) for i in (0, 1))
+        left, right = (_tile_edge(column + i, self.width, self.tiles_x) for i in (0, 1))
+        top, bottom = (_tile_edge(row + i, self.height, self.tiles_y) for i in (0, 1))
         return TileRect(left, top, right - left, bottom - top)
 
     def digest(self) -> bytes:
@@ -158,9 +158,9 @@ def parse_args(args: Sequence[str]) -> TileRequest:
     if not positional:
         raise InvalidArguments("render-tile needs the number of a tile", try_="raftctl submit render-tile 42")
     if len(positional) > 1:
-        raise InvalidArguments(f"render-tile takes one tile number, got {' '.join(map(_shown, positional))}")
-    tile = _integer("tile", positional[0])
-    return TileRequest(_frame(options), tile)
+        raise InvalidArguments(f"render-tile takes one tile number, got {' '.join(map(_quote, positional))}")
+    tile = _parse_int("tile", positional[0])
+    return TileRequest(_build_frame(options), tile)
 
 
 def parse_frame_args(args: Sequence[str]) -> FrameSpec:
@@ -171,8 +171,8 @@ def parse_frame_args(args: Sequence[str]) -> FrameSpec:
     """
     options, positional = _split(args)
     if positional:
-        raise InvalidArguments(f"a frame takes options only, got {_shown(positional[0])}")
-    return _frame(options)
+        raise InvalidArguments(f"a frame takes options only, got {_quote(positional[0])}")
+    return _build_frame(options)
 
 
 def check(args: Sequence[str]) -> None:
@@ -194,35 +194,35 @@ def _split(args: Sequence[str]) -> tuple[dict[str, str], list[str]]:
         name, equals, value = arg[2:].partition("=")
         if name not in _OPTIONS:
             known = " ".join(f"--{option}" for option in _OPTIONS)
-            raise InvalidArguments(f"render-tile has no option {_shown(arg)}", try_=f"it has {known}")
+            raise InvalidArguments(f"render-tile has no option {_quote(arg)}", try_=f"it has {known}")
         if name in options:
             raise InvalidArguments(f"--{name} is given twice")
         if not equals:
-            following = next(rest, None)
-            if following is None:
+            next_arg = next(rest, None)
+            if next_arg is None:
                 raise InvalidArguments(f"--{name} needs a value")
-            value = following
+            value = next_arg
         options[name] = value
     return options, positional
 
 
-def _frame(options: dict[str, str]) -> FrameSpec:
-    tiles_x, tiles_y = _grid(options["tiles"]) if "tiles" in options else (DEFAULT_TILES, DEFAULT_TILES)
+def _build_frame(options: dict[str, str]) -> FrameSpec:
+    tiles_x, tiles_y = _parse_grid(options["tiles"]) if "tiles" in options else (DEFAULT_TILES, DEFAULT_TILES)
     return FrameSpec(
-        width=_integer("width", options.get("width", str(DEFAULT_WIDTH))),
-        height=_integer("height", options.get("height", str(DEFAULT_HEIGHT))),
+        width=_parse_int("width", options.get("width", str(DEFAULT_WIDTH))),
+        height=_parse_int("height", options.get("height", str(DEFAULT_HEIGHT))),
         tiles_x=tiles_x,
         tiles_y=tiles_y,
-        samples=_integer("samples", options.get("samples", str(DEFAULT_SAMPLES))),
-        seed=_integer("seed", options.get("seed", str(DEFAULT_SEED))),
+        samples=_parse_int("samples", options.get("samples", str(DEFAULT_SAMPLES))),
+        seed=_parse_int("seed", options.get("seed", str(DEFAULT_SEED))),
         scene=options.get("scene", SPHERES),
     )
 
 
-def _grid(text: str) -> tuple[int, int]:
+def _parse_grid(text: str) -> tuple[int, int]:
     match = _GRID.fullmatch(text)
     if match is None:
-        raise InvalidArguments(f"tiles {_shown(text)} is not of the form COLUMNSxROWS", try_="--tiles 8x8")
+        raise InvalidArguments(f"tiles {_quote(text)} is not of the form COLUMNSxROWS", try_="--tiles 8x8")
     return int(match.group(1)), int(match.group(2))
 
 
@@ -245,21 +245,21 @@ def _check_grid(frame: FrameSpec) -> None:
         )
 
 
-def _cut(position: int, pixels: int, tiles: int) -> int:
+def _tile_edge(position: int, pixels: int, tiles: int) -> int:
     return position * pixels // tiles
 
 
-def _integer(name: str, text: str) -> int:
+def _parse_int(name: str, text: str) -> int:
     if not _INTEGER.fullmatch(text):
-        raise InvalidArguments(f"{name} {_shown(text)} is not a whole number")
+        raise InvalidArguments(f"{name} {_quote(text)} is not a whole number")
     return int(text)
 
 
-def _in_range(name: str, value: int, low: int, high: int, unit: str) -> None:
+def _check_range(name: str, value: int, low: int, high: int, unit: str) -> None:
     if not low <= value <= high:
         raise InvalidArguments(f"{name} {value} is out of range: {low} to {high} {unit}".rstrip())
 
 
-def _shown(text: str) -> str:
+def _quote(text: str) -> str:
     """Return the quoted text, shortened for an error of one line."""
     return repr(text if len(text) <= 80 else text[:77] + "...")

@@ -43,7 +43,7 @@ _SUN_SHARPNESS: Final = 160.0
 
 
 @dataclass(frozen=True, slots=True)
-class Ball:
+class Sphere:
     """One sphere: its position, its size, and its material (a Mitsuba BSDF)."""
 
     centre: Point
@@ -51,30 +51,30 @@ class Ball:
     material: SceneDict
 
 
-def spheres(seed: int) -> Iterator[Ball]:
+def spheres(seed: int) -> Iterator[Sphere]:
     """Yield the ground, 481 small spheres and the three big ones, always in the same order."""
     draw = random.Random(seed).random
-    yield Ball((0.0, -1000.0, 0.0), 1000.0, _matt((0.50, 0.47, 0.43)))
+    yield Sphere((0.0, -1000.0, 0.0), 1000.0, _matt((0.50, 0.47, 0.43)))
     for column in GRID:
         for row in GRID:
             if (column, row) not in RESERVED_CELLS:
                 x, z = _place(draw, column, row)
-                yield Ball((x, _resting_height(x, z), z), SMALL_RADIUS, _random_material(draw))
+                yield Sphere((x, _resting_height(x, z), z), SMALL_RADIUS, _random_material(draw))
     left, middle, right = BIG_CENTRES
-    yield Ball((left, 1.0, 0.0), 1.0, _glossy((0.62, 0.07, 0.035)))
-    yield Ball((middle, 1.0, 0.0), 1.0, _glass())
-    yield Ball((right, 1.0, 0.0), 1.0, _metal((0.90, 0.80, 0.66), 0.0))
+    yield Sphere((left, 1.0, 0.0), 1.0, _glossy((0.62, 0.07, 0.035)))
+    yield Sphere((middle, 1.0, 0.0), 1.0, _glass())
+    yield Sphere((right, 1.0, 0.0), 1.0, _metal((0.90, 0.80, 0.66), 0.0))
 
 
 def scene_dict(seed: int) -> SceneDict:
     """Return the scene without camera and sky, as an argument for Mitsuba's ``load_dict``."""
     scene: SceneDict = {"type": "scene"}
-    for number, ball in enumerate(spheres(seed)):
+    for number, sphere in enumerate(spheres(seed)):
         scene[f"ball_{number:03}"] = {
             "type": "sphere",
-            "center": list(ball.centre),
-            "radius": ball.radius,
-            "bsdf": ball.material,
+            "center": list(sphere.centre),
+            "radius": sphere.radius,
+            "bsdf": sphere.material,
         }
     return scene
 
@@ -105,23 +105,23 @@ def sky_row(row: int) -> list[float]:
     up, around = math.cos(theta), math.sin(theta)
     height = max(up, 0.0) ** 0.36
     # The ground hides the sky below this height. Light there would only cost rays.
-    shine = 1.0 if up > -0.1 else 0.02
+    intensity = 1.0 if up > -0.1 else 0.02
     red, green, blue = (
-        shine * (low + (high - low) * height) for low, high in zip(_HORIZON, _ZENITH, strict=True)
+        intensity * (low + (high - low) * height) for low, high in zip(_HORIZON, _ZENITH, strict=True)
     )
     sun_red, sun_green, sun_blue = _SUN
     values: list[float] = []
     for column in range(SKY_WIDTH):
         # Mitsuba reads an environment map at u = atan2(x, -z) / 2 pi, v = acos(y) / pi.
         phi = (column + 0.5) / SKY_WIDTH * 2.0 * math.pi
-        toward = (around * math.sin(phi), up, -around * math.cos(phi))
-        glow = _sun_glow(toward)
+        direction = (around * math.sin(phi), up, -around * math.cos(phi))
+        glow = _sun_glow(direction)
         values += (red + sun_red * glow, green + sun_green * glow, blue + sun_blue * glow)
     return values
 
 
-def _sun_glow(toward: Point) -> float:
-    (x, y, z), (sun_x, sun_y, sun_z) = toward, _SUN_DIRECTION
+def _sun_glow(direction: Point) -> float:
+    (x, y, z), (sun_x, sun_y, sun_z) = direction, _SUN_DIRECTION
     cosine = (x * sun_x + y * sun_y + z * sun_z) / math.hypot(*_SUN_DIRECTION)
     # A disc with a soft edge, about twelve degrees wide, gives soft shadows and little noise.
     return _SUN_RADIANCE * math.exp(_SUN_SHARPNESS * (cosine - 1.0)) + 0.35 * math.exp(6.0 * (cosine - 1.0))
@@ -132,10 +132,10 @@ def _place(draw: Any, column: int, row: int) -> tuple[float, float]:
     while True:
         # The cell has the width 1. Keep the centre 0.2 away from its edges, so that a sphere of radius 0.2 fits.
         x, z = column + 0.2 + 0.6 * draw(), row + 0.2 + 0.6 * draw()
-        clear = min(math.hypot(x - centre, z) for centre in BIG_CENTRES)
+        clearance = min(math.hypot(x - centre, z) for centre in BIG_CENTRES)
         # Spheres of radius 1 and 0.2 that lie on the ground touch if the horizontal distance of their centres is
         # sqrt(1.2^2 - 0.8^2) = 0.894. Leave a small gap.
-        if clear > 0.95:
+        if clearance > 0.95:
             return x, z
 
 

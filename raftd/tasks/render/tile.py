@@ -51,7 +51,7 @@ MAGIC: Final = b"RAFTTILE"
 FORMAT_VERSION: Final = 1
 HEADER: Final = struct.Struct("<8s9I32s")
 
-SCENES_KEPT: Final = 2
+SCENE_CACHE_SIZE: Final = 2
 """How many scenes a slot keeps in memory. It usually renders tiles of one frame, and sometimes of two in turn."""
 
 UnpackBundle = Callable[[str], Path]
@@ -138,7 +138,7 @@ class TileRenderer:
         if key not in self._scenes:
             self._scenes[key] = _load(frame, unpack)
         self._scenes.move_to_end(key)
-        while len(self._scenes) > SCENES_KEPT:
+        while len(self._scenes) > SCENE_CACHE_SIZE:
             self._scenes.popitem(last=False)
         return self._scenes[key]
 
@@ -219,8 +219,8 @@ def load_spheres(frame: FrameSpec) -> LoadedScene:
     }
     integrator = {"type": "path", "max_depth": scene.MAX_DEPTH, "block_size": BLOCK_SIZE_PIXELS}
     sky = {"type": "envmap", "bitmap": _sky_bitmap()}
-    whole = scene.scene_dict(frame.seed) | {"integrator": integrator, "sky": sky, "camera": camera}
-    return LoadedScene(mi.load_dict(whole, parallel=False))
+    description = scene.scene_dict(frame.seed) | {"integrator": integrator, "sky": sky, "camera": camera}
+    return LoadedScene(mi.load_dict(description, parallel=False))
 
 
 def load_xml(prepared: Path) -> LoadedScene:
