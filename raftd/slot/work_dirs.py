@@ -88,7 +88,7 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
         import logging  # not at the top: slots load this module, and never use logging
 
         logging.getLogger(__name__).warning(
-            "cannot remove %s; raftd tries again at its next start: %s", run_dir, error
+            "failed to remove %s, will retry at the next startup: %s", run_dir, error
         )
 
 
