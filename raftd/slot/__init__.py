@@ -1,8 +1,7 @@
-"""The processes of a slot: they start programs and Python interpreters, and clean up after each attempt.
+"""Slot processes, which launch programs and Python interpreters and clean up after each attempt.
 
-raftd imports only what it shares with these processes, such as ``frames`` and ``kernel``. Decisions about attempts do
-not belong here but in ``raftd.executor``. Each slot loads these modules, so they import only what is cheap: no gRPC and
-no asyncio.
+raftd itself imports only the shared modules, such as ``frames`` and ``syscalls``. Decisions about attempts belong in
+``raftd.executor``. Every slot loads this package, so keep its imports cheap: no gRPC and no asyncio.
 
 Read ``main`` first, then ``programs`` and ``interpreter``.
 """

@@ -1,12 +1,12 @@
-"""The connection between the running attempt of a slot and raftd: stops, progress and blobs.
+"""A running attempt's connection to raftd: stop requests, progress reports and blob access.
 
-Both processes that run attempts use it: the slot for programs, and interpreters for Python tasks. Only one of them
-reads the socket to raftd at a time: the one that runs an attempt.
+The slot uses it for programs, and interpreters use it for Python tasks. They share one socket to raftd, and only the
+process that is running the attempt reads from it.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the standard library has no types for it
+import _signal  # type: ignore[import-not-found]  # no type stubs
 import os
 import signal
 import socket
@@ -37,18 +37,17 @@ _FDS_CLOSED = "the task has closed the descriptors of its slot"
 
 
 class AttemptLink:
-    """Connects the running attempt with raftd. It implements ``raftd.tasks.context.Link``.
+    """Implements ``raftd.tasks.context.Link`` over the socket to raftd.
 
     Args:
-        channel: the socket to raftd.
-        run_dir: the directory for the files of this process.
-        workdir: the working directories of the attempts; None: each gets a new one in ``run_dir``.
+        run_dir: this process's scratch directory.
+        workdir: provides the attempts' working directories. By default they are created in ``run_dir``.
 
     Attributes:
-        stopped: whether a stop has reached the current attempt.
+        stopped: whether the current attempt has received a stop request.
         handler_was_replaced: whether the last attempt left its own SIGTERM handler installed.
-        limit_error: the error text, if the attempt has used more CPU time than it may.
-        without_file_limit: suspends the attempt's file size limit while this process itself writes a file.
+        limit_error: the error message, if the attempt has exceeded its CPU limit.
+        without_file_limit: suspends the attempt's file size limit for our own writes.
     """
 
     def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
@@ -65,12 +64,12 @@ class AttemptLink:
         self._term_pending = False
         self._progress_at, self._done_sent = 0.0, False
         self._main_thread = get_ident()
-        self._send_lock = allocate_lock()  # held by other threads than the main one while they send
-        self._blocked_by_task: set[int] = set()  # threads that fork, and had blocked SIGTERM before
-        self._blob_requests = 0  # the number of requests for blobs so far
+        self._send_lock = allocate_lock()  # held by non-main threads while they send
+        self._blocked_by_task: set[int] = set()  # forking threads that already had SIGTERM blocked
+        self._blob_requests = 0
 
     def begin(self, request: RunRequest) -> TaskContext:
-        """Forget the previous attempt, and return the context of this one."""
+        """Reset the per-attempt state and return the new attempt's context."""
         self._token = request.token
         self.stopped = False
         self.limit_error = ""
@@ -88,30 +87,29 @@ class AttemptLink:
         return self._context
 
     def end(self) -> None:
-        """Stop sending the progress of threads that stay. It could land in the middle of a large report."""
+        """Mute progress from lingering threads, which could interleave with a large ``EndReport``."""
         with self._send_lock:
             self._token = ""
 
     # --- stopping ---------------------------------------------------------------------------------------------------
 
     def install_sigterm_handler(self) -> None:
-        """Let SIGTERM interrupt the attempt if raftd has stopped it."""
-        # This runs after each attempt. `signal.signal` does the same, but first tries to convert the function to a
-        # member of an enum, which takes 5 us.
+        """Install the handler that turns a stop request into ``TaskCancelled``."""
+        # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
         self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_term) != self._on_term
 
     def poll_stop(self) -> None:
-        """Set ``stopped`` if raftd has sent a stop, even if the task has handled, ignored or blocked its SIGTERM."""
+        """Set ``stopped`` if a stop request arrived, even if the task handled, ignored or blocked SIGTERM."""
         if self.channel.intact:
             self._drain_socket()
             if self.channel.has_frames:
                 self.take_stop()
 
     def prepare_for_forks(self) -> None:
-        """Let SIGTERM end the processes that tasks fork, as multiprocessing needs. They do not use the socket.
+        """Give forked children the default SIGTERM action, as multiprocessing expects, and keep them off the socket.
 
-        SIGTERM is blocked during the fork, because Python drops a signal that reaches the child before its handlers are
-        reset. A ``Pool`` that ends a worker so early would wait for it forever.
+        SIGTERM is blocked across the fork because Python drops a signal that reaches the child before its handlers are
+        reset. A ``Pool`` that terminated a worker in that window would wait for it forever.
         """
         os.register_at_fork(
             before=self._block_sigterm,
@@ -132,16 +130,16 @@ class AttemptLink:
     def _reset_in_child(self) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._unblock_sigterm()
-        # Only the thread ``_main_thread`` reads the socket to raftd. No thread has the id 0, so the child never does.
-        # It sends no progress either, because it cannot know whether the attempt has ended.
+        # Only ``_main_thread`` reads the socket, and no thread has id 0. This also mutes the child's progress reports,
+        # since it cannot tell whether the attempt is still running.
         self._main_thread = 0
 
     def enable_interrupts(self) -> None:
-        """From now on, SIGTERM interrupts this process if there is a stop for the current attempt.
+        """Allow stop requests to interrupt the task, and deliver any that is pending.
 
         Raises:
-            TaskCancelled: the attempt was stopped before.
-            LimitExceeded: see ``limit_error``.
+            TaskCancelled: a stop request was pending.
+            LimitExceeded: ``limit_error`` is set.
         """
         self._interruptible = True
         if self._term_pending or self.channel.has_frames:
@@ -150,31 +148,31 @@ class AttemptLink:
             raise LimitExceeded(self.limit_error)
 
     def disable_interrupts(self) -> None:
-        """From now on, a stop waits for the next call of ``enable_interrupts``."""
+        """Defer stop requests until the next ``enable_interrupts``."""
         self._interruptible = False
 
     def expect_stop(self) -> None:
-        """Look for a stop as soon as the attempt can be interrupted: another process may have got its signal."""
+        """Poll for a stop request once interrupts are enabled, in case another process received its signal."""
         self._term_pending = True
 
     @property
     def is_interruptible(self) -> bool:
-        """Whether an exception in a signal handler reaches the task, and not the code around it."""
+        """Whether an exception from a signal handler would land in task code rather than ours."""
         return self._interruptible
 
     def _on_term(self, *_: object) -> None:
-        """Read the socket, and raise ``TaskCancelled`` if there is a stop for the current attempt.
+        """Drain the socket and raise ``TaskCancelled`` if it held a stop request for the current attempt.
 
-        raftd sends a stop and then SIGTERM. The signal itself does not end an attempt, so a late signal cannot end the
-        next one. Python calls this in the main thread between two instructions of the task. A task that stays in native
-        code is killed after the grace period.
+        raftd sends the request first and SIGTERM second. The signal is only a wakeup, so a late one cannot cancel the
+        next attempt. Python runs this handler in the main thread between bytecodes; a task that is stuck in native code
+        is killed after the grace period.
         """
         if not self._interruptible:
             self._term_pending = True
             return
         self._interruptible = False
         self._term_pending = True
-        while self._term_pending:  # another signal may arrive while this one is handled
+        while self._term_pending:  # another signal may arrive meanwhile
             self._term_pending = False
             self._drain_socket()
         self._interruptible = True
@@ -189,9 +187,9 @@ class AttemptLink:
             return
 
     def take_stop(self) -> bool:
-        """Return whether a stop for the current attempt has arrived, and set ``stopped`` if so.
+        """Consume buffered stop requests. If one targets the current attempt, set ``stopped`` and return True.
 
-        If the task has closed the socket, no stop can arrive. Then SIGTERM counts as a stop.
+        If the task has closed the socket, no request can arrive, so SIGTERM alone counts as one.
         """
         should_stop = not self.channel.intact
         while (stop := self.channel.take(StopRequest)) is not None:
@@ -203,7 +201,7 @@ class AttemptLink:
         return should_stop
 
     def take_signals(self) -> list[int]:
-        """Return the signals for the program of the current attempt that have arrived."""
+        """Consume buffered signal requests and return the signals meant for the current attempt."""
         signals = []
         while (request := self.channel.take(SignalRequest)) is not None:
             if request.token == self._token:
@@ -213,7 +211,7 @@ class AttemptLink:
     # --- called by the task's context (raftd.tasks.context.Link) ----------------------------------------------------
 
     def progress(self, fraction: float, message: str) -> None:
-        """Send progress to raftd, at most every 100 ms. The first message with ``fraction`` 1 is always sent."""
+        """Report progress, throttled to once per 100 ms. The first report of completion is always sent."""
         now = time.monotonic()
         done = fraction >= 1
         if not self._main_thread or (
@@ -221,28 +219,27 @@ class AttemptLink:
         ):
             return
         self._progress_at, self._done_sent = now, done
-        # Convert here, so that a value of the wrong type fails in the task, and raftd gets only a number and valid
-        # UTF-8.
+        # Coerce here, so that a bad value raises in the task and raftd only ever sees a float and valid UTF-8.
         frame = ProgressReport(self._token, float(fraction), shorten(message))
         if get_ident() != self._main_thread:
             with self._send_lock:
                 if self._token:
-                    self.channel.send(frame)  # a stop can interrupt only the main thread
+                    self.channel.send(frame)  # only the main thread can be interrupted
             return
-        # Do not let a stop interrupt the sending: the exception could leave half a frame on the socket.
+        # An interrupt during the send could leave a torn frame on the socket.
         was_interruptible, self._interruptible = self._interruptible, False
         self.channel.send(frame)
         if was_interruptible:
             self.enable_interrupts()
 
     def fetch_blob(self, digest: str) -> Path:
-        """Ask raftd for a blob, wait for it, and return its path."""
+        """Block until raftd has fetched a blob, and return its local path."""
         self._require_main_thread()
         response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}")
         return Path(os.fsdecode(response.path))
 
     def store_blob(self, source: bytes | Path) -> str:
-        """Ask raftd to store a blob, wait until it is stored, and return its digest."""
+        """Block until raftd has stored a blob, and return its digest."""
         self._require_main_thread()
         if isinstance(source, Path):
             file = bytes(source.absolute())
@@ -260,7 +257,7 @@ class AttemptLink:
             raise RuntimeError("a task can use blobs only in its main thread")
 
     def _request_blob(self, make_request: Callable[[str], Frame], label: str) -> BlobResponse:
-        """Send a request for a blob and return the answer."""
+        """Send a blob request and wait for its response."""
         self._blob_requests += 1
         was_interruptible, self._interruptible = self._interruptible, False
         request_id = f"{self._token}/{self._blob_requests}"
@@ -268,7 +265,7 @@ class AttemptLink:
         while True:
             response = self.channel.take(BlobResponse)
             if response is not None and response.question == request_id:
-                break  # other answers belong to earlier requests that were interrupted
+                break  # other responses are left over from interrupted requests
             if response is None:
                 if not connected:
                     self._interruptible = was_interruptible
@@ -288,5 +285,5 @@ class AttemptLink:
         return self._workdir.use(self._token)
 
     def clean_workdir(self) -> None:
-        """Remove what is in the attempt's private directory."""
+        """Discard the contents of the attempt's private directory."""
         self._workdir.clean()

@@ -1,6 +1,6 @@
-"""The child processes of a slot: waiting for them, and killing what a task has left.
+"""Reaping a slot's child processes and killing a task's leftovers.
 
-A slot has one thread and runs no code of users. So only this module starts no process, but sees every end.
+A slot is single-threaded and runs no user code, so this module observes every exit although it spawns nothing itself.
 """
 
 from __future__ import annotations
@@ -15,32 +15,33 @@ from typing import NoReturn
 from raftd.slot import syscalls
 
 _PARENT_CHECK_MS = 1_000
-"""How often to check whether the supervisor is alive. macOS sends no signal when a parent process dies."""
+"""Polling interval for supervisor liveness on macOS, which has no parent-death signal."""
 
 _EXIT_CHECK_MS = 50
 
 _MAXRSS_BYTES = 1024 if syscalls.LINUX else 1
 _RSS_SLACK_BYTES = 2 << 20
-"""The kernel's counts of resident memory may be wrong by about this much."""
+"""The approximate error in the kernel's RSS accounting."""
 
 
 class ChildReaper:
-    """Waits for the children of this process.
+    """Waits for, reaps and kills this process's children.
 
-    While it waits, it also ends this process and everything below it if the supervisor dies.
+    If the supervisor dies, it kills the whole process tree and exits.
 
     Args:
-        supervisor: the process id of the parent.
+        supervisor: the parent's pid.
 
     Attributes:
-        kept: the children that ``kill_others`` spares, with everything below them: the interpreters.
-        idle: the interpreters that ``wait`` ends when their program ends, each with a descriptor that shows this.
-        exiting: the interpreters that ``wait`` asks to exit, each with the time at which it kills them.
-        exit_grace_ms: how long they may take.
-        was_terminated: whether this process has received SIGTERM since the caller last set this to False. The
-            supervisor sends it to stop the attempt, and systemd to stop the node.
-        cpu_ms, peak_bytes: the CPU time of the processes that have ended since ``reset_usage``, and the peak memory
-            of the largest one. Interpreters do not count.
+        interpreters: the children whose process trees ``kill_others`` spares.
+        idle: idle interpreter -> descriptor that becomes readable when its submitter exits. ``wait`` then shuts it
+            down.
+        exiting: interpreter that is shutting down -> deadline at which ``wait`` kills it.
+        exit_grace_ms: the grace period for that shutdown.
+        was_terminated: set on SIGTERM and cleared by the caller. The supervisor sends SIGTERM to stop the attempt, and
+            systemd sends it to stop the node.
+        cpu_ms, peak_bytes: total CPU time and largest peak RSS of the processes reaped since ``reset_usage``, excluding
+            interpreters.
     """
 
     def __init__(self, supervisor: int) -> None:
@@ -50,13 +51,11 @@ class ChildReaper:
         self.exit_grace_ms = 0
         self.was_terminated = False
         self.cpu_ms = self.peak_bytes = 0
-        self._counts_orphans = True  # False if they may be those of an interpreter that has ended
+        self._counts_orphans = True  # False if orphans may come from a dead interpreter
         self._supervisor = supervisor
         self._pid = os.getpid()
-        self._statuses: dict[
-            int, int
-        ] = {}  # of children in ``interpreters`` and awaited ones that have ended
-        self._denied: set[int] = set()  # the processes of other users that ``kill_others`` could not kill
+        self._statuses: dict[int, int] = {}  # wait statuses of interpreters and awaited children
+        self._denied: set[int] = set()  # other users' processes, which we cannot kill
         self._wakeup_reader, self._wakeup_writer = os.pipe()
         for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
@@ -68,7 +67,7 @@ class ChildReaper:
         self._exit_if_orphaned()
 
     def release(self) -> None:
-        """Give up signals and descriptors in a forked child, which becomes an interpreter."""
+        """Reset signal handling and close the wakeup pipe in a newly forked interpreter."""
         signal.set_wakeup_fd(-1)
         os.close(self._wakeup_reader)
         os.close(self._wakeup_writer)
@@ -78,7 +77,7 @@ class ChildReaper:
 
     def _on_term(self, *_: object) -> None:
         if os.getpid() != self._pid:
-            return  # this is a forked interpreter, which has not installed its own handler yet
+            return  # a forked interpreter that has not installed its own handler yet
         self.was_terminated = True
         self._exit_if_orphaned()
 
@@ -87,16 +86,16 @@ class ChildReaper:
             self.exit(1)
 
     def exit(self, status: int = 0) -> NoReturn:
-        """Kill everything below this process, and end it."""
+        """Kill all descendants and exit."""
         self.interpreters.clear()
         self.kill_others()
         os._exit(status)
 
     def wait(self, fds: Iterable[int], timeout_ms: int | None = None) -> list[int]:
-        """Wait until one of these descriptors is readable, a signal arrives, a child ends, or the time is over.
+        """Block until a descriptor is readable, a signal arrives, a child exits or the timeout expires.
 
         Returns:
-            The descriptors that are readable, or closed at the other end.
+            The descriptors that are readable or at EOF.
         """
         poll = select.poll()
         for fd in (self._wakeup_reader, *fds, *self.idle.values()):
@@ -116,7 +115,7 @@ class ChildReaper:
                 self.request_exit(pid)
         for pid, deadline_ms in list(self.exiting.items()):
             if syscalls.boottime_ms() >= deadline_ms:
-                # `kill_others` would also find them, but a program may be running.
+                # `kill_others` would also kill any program that is running.
                 syscalls.send_signal(syscalls.descendants((pid,), syscalls.process_table()), signal.SIGKILL)
                 self.kill(pid)
                 self._counts_orphans = False
@@ -125,25 +124,25 @@ class ChildReaper:
         return readable
 
     def request_exit(self, pid: int) -> None:
-        """Let an idle interpreter run its exit handlers, while the slot goes on with other attempts. Idempotent."""
+        """Start an idle interpreter's graceful shutdown without waiting for it. Idempotent."""
         self.idle.pop(pid, None)
         if pid not in self._statuses:
             self.exiting.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
 
     def reset_usage(self) -> None:
-        """Begin to count what the processes of the next program use."""
+        """Reset the usage counters for the next program."""
         self.cpu_ms = self.peak_bytes = 0
         self._counts_orphans = True
 
     def _add_usage(self, usage: resource.struct_rusage) -> None:
         self.cpu_ms += round(1000 * (usage.ru_utime + usage.ru_stime))
-        # The peak of a child begins with that of this process, also after exec. So a small one says nothing.
+        # A child inherits our peak RSS, even across exec, so only a higher value is meaningful.
         peak_bytes = usage.ru_maxrss * _MAXRSS_BYTES
         if peak_bytes > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_BYTES + _RSS_SLACK_BYTES:
             self.peak_bytes = max(self.peak_bytes, peak_bytes)
 
     def has_exited(self, pid: int) -> bool:
-        """Return whether a child has ended. ``pop_status`` returns its status then."""
+        """Reap all zombies and return whether ``pid`` has exited. Use ``pop_status`` for its wait status."""
         while True:
             try:
                 reaped_pid, status, usage = os.wait4(-1, os.WNOHANG)
@@ -155,7 +154,7 @@ class ChildReaper:
                 self._statuses[reaped_pid] = status
             if reaped_pid in self.interpreters:
                 self.exiting.pop(reaped_pid, None)
-                # Its children are now those of this process. They must not count as those of a running program.
+                # Its children have been reparented to us. Do not charge them to a running program.
                 syscalls.send_signal((-reaped_pid,), signal.SIGKILL)
                 self._counts_orphans = False
             elif reaped_pid == pid or self._counts_orphans:
@@ -163,15 +162,15 @@ class ChildReaper:
         return pid in self._statuses or not _is_child(pid)
 
     def pop_status(self, pid: int) -> int | None:
-        """Return the wait status of a child that has ended, and forget the child.
+        """Stop tracking an exited child and return its wait status.
 
-        None means that the status is unknown: something else has reaped the child, or SIGCHLD was ignored.
+        The status is None if something else reaped the child, or if SIGCHLD was ignored.
         """
         self.interpreters.discard(pid)
         return self._statuses.pop(pid, None)
 
     def kill(self, pid: int) -> None:
-        """Kill one child with its process group, and wait for the end of the child."""
+        """Kill a child and its process group, and reap the child."""
         self.idle.pop(pid, None)
         self.exiting.pop(pid, None)
         self.interpreters.discard(pid)
@@ -180,20 +179,20 @@ class ChildReaper:
             _reap(pid)
 
     def others(self, table: Mapping[int, int]) -> set[int]:
-        """Return the children that are not in ``interpreters``. The argument is the process table."""
+        """Return our children in the process table, excluding interpreters."""
         return syscalls.children(os.getpid(), table) - self.interpreters
 
     def has_others(self) -> bool:
-        """Return whether there is a child that ``kill_others`` can kill. Zombies count until they are reaped."""
+        """Return whether ``kill_others`` has any child to kill or reap."""
         return bool(syscalls.own_children() - self.interpreters - self._denied)
 
     def kill_others(self) -> dict[int, str]:
-        """Kill everything below this process except the children in ``interpreters``, and wait until it is gone.
+        """Kill and reap all descendants except the interpreters' process trees.
 
-        Orphans become children of this process. So the caller finds daemons, too.
+        This includes daemons, because the slot is a subreaper.
 
         Returns:
-            The names of the killed processes, by id.
+            The names of the killed processes, by pid.
         """
         names: dict[int, str] = {}
         denied = self._denied = set()
@@ -209,7 +208,7 @@ class ChildReaper:
 
 
 def _is_child(pid: int) -> bool:
-    """Return whether a process is a child of this one, running or ended, that nothing has reaped."""
+    """Return whether ``pid`` is a running or zombie child of this process."""
     try:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
@@ -221,4 +220,4 @@ def _reap(pid: int) -> resource.struct_rusage | None:
     try:
         return os.wait4(pid, 0)[2]
     except ChildProcessError:
-        return None  # something else has reaped it
+        return None  # already reaped

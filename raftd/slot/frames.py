@@ -1,10 +1,10 @@
-"""The messages between raftd and a slot: frames of MessagePack on a socket pair.
+"""The protocol between raftd and a slot: length-prefixed MessagePack frames over a socket pair.
 
-During an upgrade, the two ends can be of different versions, so the frames are frozen (docs/internals/formats.md). Each
-frame begins with ``MAGIC``. A task can write to the socket, too, so the decoder skips what is between two frames. Paths
-are bytes, because they need not be valid UTF-8.
+The two ends can run different versions during an upgrade, so the frames are frozen (docs/internals/formats.md). A task
+can write garbage to the socket, so each frame starts with ``MAGIC`` and the decoder resynchronizes on it. Paths are
+bytes because they need not be valid UTF-8.
 
-Attempts are sent through a queue of their own (``QueueWriter``).
+Attempts are dispatched through a separate queue (``QueueWriter``).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
 _HEADER_BYTES = len(MAGIC) + _SIZE.size
 
-# A task can forge these numbers, and they must fit into the messages of its node.
+# Bounded because a task can forge these values, and they must fit in the node's own messages.
 _Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
 _TimeNs: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
@@ -46,24 +46,22 @@ class RunRequest(Frame, tag=1):
     """Start an attempt.
 
     Attributes:
-        token: the fencing token as text; it names the attempt in all other frames.
-        deadline_ms: when the lease ends (``kernel.boottime_ms``). After this time, the slot does not start the attempt.
-        inline_bytes: an attempt of a kind with the setting ``result="inline"`` fails if its result is larger.
-        result_limit_bytes: an attempt with a larger result fails.
-        credentials: environment variables from the node: where the task runs, and how its clients reach the cluster.
-        files, outputs: as in the record of the task (``raftd.scheduler.state.model.TaskSpec``).
-        surroundings: digest of the blob with the environment of the submitter; empty if there is none.
-        program: as in ``raftd.scheduler.state.model.TaskSpec``.
-        slots: how many slots of this node the attempt occupies.
-        reported_bytes: larger results are passed in a file.
-        leftover_wait_ms: after a program has ended, the processes that it has started may run for this long.
-        is_last: as in ``raftd.scheduler.state.attach.Assignment``.
-        limits_output: whether raftd lets the attempt fail if it prints too much. It may notice that after the end.
-        allows_code: whether the node offers programs or functions. If not, nothing else may run code of the submitter.
-        gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``raftd.scheduler.state.attach.Assignment``.
-        gpu_variable: the environment variable that gets ``gpus``.
-        end_first: idle interpreters of any slot that must have ended before the attempt begins.
-        exit_grace_ms: how long an idle interpreter may take to exit.
+        token: the formatted fencing token, which identifies the attempt in all other frames.
+        deadline_ms: the lease expiry (``syscalls.boottime_ms``). The slot will not start the attempt after it.
+        inline_bytes: the result size limit for kinds with ``result="inline"``.
+        result_limit_bytes: the result size limit for all kinds. Exceeding either limit fails the attempt.
+        credentials: environment variables that identify the node and let the task's clients connect to the cluster.
+        files, outputs, program: as in ``TaskSpec``.
+        surroundings: the digest of the runtime environment blob, if any.
+        slots: the number of slots that the attempt occupies.
+        reported_bytes: larger results are passed through a file.
+        leftover_wait_ms: how long a program's descendants may outlive it.
+        limits_output: whether raftd enforces an output limit, which can fail the attempt even after it finishes.
+        allows_code: whether the node allows programs or Python functions. If not, no submitter code may run at all.
+        is_last, gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
+        gpu_variable: the environment variable that exposes ``gpus``.
+        end_first: idle interpreters, in any slot, that must exit before the attempt starts.
+        exit_grace_ms: the grace period for an idle interpreter's shutdown.
     """
 
     task_id: int
@@ -100,16 +98,15 @@ class RunRequest(Frame, tag=1):
     exit_grace_ms: int = 0
 
     def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
-        """Return the environment variables that the attempt gets in addition to those that its submitter has sent.
+        """Return the variables to add to the attempt's runtime environment.
 
         Args:
-            submitted: the variables that the submitter has sent as a blob. They replace those of this request.
-                For example, if the submitter has set ``RAFTCTL_TOKEN`` to use another cluster, the attempt does not get
-                a token for this one.
+            submitted: the variables in the runtime environment, which take precedence. For example, a submitter that
+                set ``RAFTCTL_TOKEN`` for another cluster keeps that token.
         """
         variables = self.credentials | self.env
         env = {name: value for name, value in variables.items() if name.encode() not in submitted}
-        env.pop(SURROUNDINGS_VARIABLE, None)  # it contains a key, and programs may print their environment
+        env.pop(SURROUNDINGS_VARIABLE, None)  # holds a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
         env["RAFTD_FENCING_TOKEN"] = self.token
@@ -121,18 +118,18 @@ class RunRequest(Frame, tag=1):
 
 
 class InterpreterOwner(NamedTuple):
-    """To whom an interpreter belongs. It runs only attempts for which ``interpreter_owner`` returns an equal value.
+    """The key for interpreter reuse: attempts share an interpreter only if their keys are equal.
 
     Attributes:
-        kind: the kind of the tasks. So a rendering does not see what a function has left.
-        program: the program that submitted them.
-        slots: how many slots each occupies. Numeric libraries read the number of their threads only once.
-        project: the digest of their Python project; empty if there is none.
-        gpus: their GPUs. CUDA reads them only once.
-        memory_bytes: how much memory each has asked for. What earlier attempts have left counts for this limit.
-        token: the fencing token, if the attempt needs an interpreter of its own.
-        reloads: see ``RELOADS_VARIABLE``. A reload in the interpreter would leave the old code in variables, in
-            objects, and in the modules that have imported names from it.
+        kind: the task kind, so that a render never sees state left by a Python function.
+        program: the submitting program.
+        slots: slots per attempt. Numeric libraries read their thread count only once.
+        project: the Python project's digest, if any.
+        gpus: the assigned GPUs. CUDA reads them only once.
+        memory_bytes: the memory request. Memory retained from earlier attempts counts against it.
+        token: the fencing token, if the attempt needs a dedicated interpreter.
+        reloads: see ``RELOADS_VARIABLE``. Reloading in place would leave stale code in variables, objects and importing
+            modules.
     """
 
     kind: str
@@ -146,13 +143,12 @@ class InterpreterOwner(NamedTuple):
 
 
 def interpreter_owner(request: RunRequest) -> InterpreterOwner:
-    """Return to whom the interpreter for this attempt belongs.
+    """Return the key of the interpreter that may run this attempt.
 
-    Most functions of a Python project share an interpreter and a copy of the project. There are two exceptions:
+    Calls in a Python project normally share an interpreter and a copy of the project, unless:
 
-    - The task returns files. Otherwise it could return files that an earlier task has written.
-    - The node limits what a task may use, for example memory. The use is measured for a whole process, so each task
-      needs its own process.
+    - The task has output files, since it could return files written by an earlier task.
+    - The node sets resource limits, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
     is_exclusive = not request.program or (
@@ -173,19 +169,19 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
 
 
 class StopRequest(Frame, tag=2):
-    """Stop this attempt, if it runs."""
+    """Stop this attempt if it is running."""
 
     token: str
 
 
 class BlobResponse(Frame, tag=3):
-    """The answer to a ``FetchBlob`` or ``StoreBlob``.
+    """The response to ``FetchBlob`` or ``StoreBlob``.
 
     Attributes:
-        question: the number of the answered request, from its field ``question``.
-        path: the file of a fetched blob.
-        error: why the request failed; empty after a success.
-        retryable: whether the request may succeed later, or on another node.
+        question: the request id, echoed from the request.
+        path: the local path of a fetched blob.
+        error: the error message; empty on success.
+        retryable: whether the request may succeed later or on another node.
     """
 
     question: str
@@ -196,21 +192,20 @@ class BlobResponse(Frame, tag=3):
 
 
 class Continue(Frame, tag=4):
-    """The slot may take the next attempt.
+    """Allow the slot to dequeue the next attempt.
 
-    raftd sends this after it has read the output of an attempt that has ended, and after it has handled a
-    ``ProcessExited``.
+    raftd sends this once it has drained a finished attempt's output or handled a ``ProcessExited``.
     """
 
 
 class LargeRequest(Frame, tag=5):
-    """Start an attempt whose ``RunRequest`` is too large for the queue; the slot asks for it with ``FetchRequest``."""
+    """A placeholder for a ``RunRequest`` that is too large for the queue. The slot responds with ``FetchRequest``."""
 
     token: str
 
 
 class SignalRequest(Frame, tag=6):
-    """Send a signal to the program of this attempt, if it runs."""
+    """Send a signal to this attempt's program if it is running."""
 
     token: str
     number: int
@@ -220,13 +215,13 @@ class SignalRequest(Frame, tag=6):
 
 
 class SlotReady(Frame, tag=16):
-    """Tell raftd that the slot accepts attempts. They run in directories below ``run_dir``."""
+    """The slot is ready for attempts, which will run under ``run_dir``."""
 
     run_dir: bytes
 
 
 class ProgressReport(Frame, tag=17):
-    """The progress of the running attempt: ``fraction`` from 0 to 1, or negative if unknown."""
+    """The running attempt's progress. ``fraction`` is between 0 and 1, or negative if unknown."""
 
     token: str
     fraction: float
@@ -234,38 +229,38 @@ class ProgressReport(Frame, tag=17):
 
 
 class FetchBlob(Frame, tag=18):
-    """Ask raftd for the blob with this digest."""
+    """Fetch a blob to this node. ``question`` is the request id."""
 
     question: str
     digest: str
 
 
 class StoreBlob(Frame, tag=19):
-    """Ask raftd to store this file as a blob."""
+    """Store a file as a blob. ``question`` is the request id."""
 
     question: str
     path: bytes
 
 
 class FetchRequest(Frame, tag=20):
-    """Ask raftd for the ``RunRequest`` of the running attempt, which was too large for the queue."""
+    """Request the full ``RunRequest`` behind a ``LargeRequest``."""
 
 
 class ProcessExited(Frame, tag=22):
-    """The process that takes the attempts of this slot from the queue has ended without a report.
+    """The interpreter that was consuming the queue exited without a report.
 
-    Only raftd can find out which attempt has crashed with it, if any: it takes back the queue, and the attempt that is
-    missing has crashed. The slot takes the next attempt when raftd has answered with ``Continue``.
+    Only raftd can tell which attempt crashed with it, if any: it drains the queue and sees which one is missing. The
+    slot waits for ``Continue`` before it dequeues again.
 
     Attributes:
-        status: the wait status of the process; None if it is unknown, because another process has reaped it.
+        status: the wait status, or None if another process reaped the interpreter.
     """
 
     status: int | None
 
 
 class OutputPipes(Frame, tag=23):
-    """Comes with two descriptors: stdout and stderr of a new interpreter for this kind of task and this program."""
+    """Carries a new interpreter's stdout and stderr descriptors as ancillary data."""
 
     kind: str
     program: str
@@ -275,28 +270,28 @@ class OutputPipes(Frame, tag=23):
 LEASE_EXPIRED = "the lease had expired before the attempt reached its slot"
 
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
-"""How an attempt ended on its slot; ``stopped`` means that a stop reached it while it ran."""
+"""An attempt's outcome as the slot sees it. ``stopped`` means that a stop request arrived while it was running."""
 
 
 class EndReport(Frame, tag=21):
-    """The end of an attempt. A failure can have a result, too.
+    """An attempt has finished. Even a failed attempt can have a result.
 
     Attributes:
-        reason: why it did not succeed, in one line.
-        result: where the result is: ``none``; ``inline``: in ``data``; ``file``: in the file at ``path``, which raftd
-            removes; ``stdout``: the end of the task's stdout, which raftd has read itself.
-        started_at_ms, ended_at_ms: as ``kernel.boottime_ms``; both 0 if the attempt was not started.
-        sigterm: the attempt ended after a SIGTERM, from raftd or from outside.
-        sigkill: SIGKILL has ended the process, or the program that its shell ran, and not because of a limit.
-        only_status: the reason contains only the exit status, so raftd adds the last line of stderr.
-        has_output: raftd has not read all output of this attempt. The slot waits for ``Continue``, because the pipes do
-            not say where the output of the next attempt begins.
-        output_files: the fields of a ``BlobRef`` for each file that the task returns, by name. They are stored already.
+        reason: a one-line failure reason.
+        result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd deletes)
+            or ``stdout`` (the tail of the output that raftd captured).
+        started_at_ms, ended_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
+        sigterm: the attempt received SIGTERM, from raftd or elsewhere.
+        sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.
+        only_status: the reason is a bare exit status, so raftd appends the last line of stderr.
+        has_output: the pipes still hold output. The slot waits for ``Continue``, because nothing in a pipe marks the
+            boundary between attempts.
+        output_files: the ``BlobRef`` fields of each output file, by name. The blobs are already stored.
         traceback_bytes: as in ``raftd.tasks.context.TaskFailed``.
-        killed: one line that names the processes that a program had left running, and that the slot has killed. raftd
-            adds it to stderr and to the reason, whatever the outcome is.
-        measured: raftd passes this on to the leader.
-        interpreter: the interpreter that has run the attempt, if it stays and has given back the queue.
+        killed: a one-line list of the leftover processes that the slot killed. raftd appends it to stderr and to the
+            reason, regardless of the outcome.
+        measured: forwarded to the leader.
+        interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
     """
 
     token: str
@@ -326,23 +321,22 @@ class EndReport(Frame, tag=21):
 # --- between a slot and its interpreters -----------------------------------------------------------------------------
 
 
-# An interpreter gets its first attempt from its slot, as a ``RunRequest``, and takes the next ones from the queue. It
-# gives the queue back with one of the messages below, with an ``EndReport`` that the slot passes on, or with the
-# ``RunRequest`` of another program.
+# An interpreter receives its first ``RunRequest`` from the slot, then consumes the queue directly. It releases the
+# queue by sending ``Idle``, ``CommandLine``, an ``EndReport`` to forward, or another program's ``RunRequest``.
 
 
 class Idle(Frame, tag=32):
-    """The queue was empty for a while."""
+    """The interpreter timed out on an empty queue."""
 
 
 class CommandLine(Frame, tag=33):
-    """The attempt is a program. The slot must run this command line for it."""
+    """The attempt's kind produced a command line for the slot to run."""
 
     argv: tuple[str, ...]
 
 
 class Isolated(Frame, tag=34):
-    """The interpreter runs only this attempt, so the slot checks what its processes use. It keeps the queue."""
+    """The interpreter is dedicated to this attempt, so the slot monitors its usage. This does not release the queue."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -367,19 +361,19 @@ _decoder = msgspec.msgpack.Decoder(
 
 
 def encode(frame: Frame) -> bytes:
-    """Return the bytes of a frame."""
+    """Serialize a frame, including its header."""
     data = _encoder.encode(frame)
     return b"".join((MAGIC, _SIZE.pack(len(data)), data))
 
 
 class Decoder:
-    """Splits received bytes into frames."""
+    """An incremental frame decoder."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Return the frames that ``data`` completes."""
+        """Buffer ``data`` and return all complete frames."""
         buffer = self._buffer
         buffer += data
         frames: list[Frame] = []
@@ -387,7 +381,7 @@ class Decoder:
         while len(buffer) - start >= _HEADER_BYTES:
             if not buffer.startswith(MAGIC, start):
                 position = buffer.find(MAGIC, start)
-                # Keep the last bytes: they may be the beginning of the next START.
+                # Keep the tail, which may be a prefix of the next MAGIC.
                 start = position if position >= 0 else len(buffer) - len(MAGIC) + 1
                 continue
             body_start = start + _HEADER_BYTES
@@ -406,12 +400,9 @@ F = TypeVar("F", bound=Frame)
 
 
 class Channel:
-    """The slot's end of its socket to raftd.
+    """A blocking, framed connection over the socket ``fd``.
 
-    A task can close or replace the socket. Then ``send`` and ``receive`` return False.
-
-    Args:
-        fd: the connected socket.
+    If a task closes or replaces the descriptor, ``send`` and ``receive`` return False.
     """
 
     def __init__(self, fd: int) -> None:
@@ -429,7 +420,7 @@ class Channel:
         self._sock.close()
 
     def stop_receiving(self) -> None:
-        """Let ``receive`` return False from now on, also if it waits already."""
+        """Make ``receive`` return False from now on, even if it is already blocked."""
         self._sock.shutdown(socket.SHUT_RD)
 
     @property
@@ -439,29 +430,29 @@ class Channel:
 
     @property
     def has_frames(self) -> bool:
-        """Whether there are received frames in the queue."""
+        """Whether any received frames are buffered."""
         return bool(self._frames)
 
     def receive(self, flags: int = 0) -> bool:
-        """Wait for data, and add the received frames to the queue.
+        """Read once from the socket and buffer the decoded frames.
 
         Returns:
-            False if the socket is closed at either end.
+            False if either end is closed.
 
         Raises:
-            BlockingIOError: there is no data, and ``flags`` contain MSG_DONTWAIT.
+            BlockingIOError: ``flags`` include MSG_DONTWAIT and no data is available.
         """
         try:
             data = self._sock.recv(_CHUNK_BYTES, flags)
         except BlockingIOError:
             raise
-        except OSError:  # raftd has ended, or the task has closed or replaced the socket
+        except OSError:  # raftd exited, or the task closed or replaced the socket
             return False
         self._frames.extend(self._decoder.feed(data))
         return bool(data)
 
     def take(self, frame_type: type[F]) -> F | None:
-        """Remove the first frame of this kind from the queue and return it; None if there is none."""
+        """Pop the first buffered frame of this type, if any."""
         for frame in self._frames:
             if isinstance(frame, frame_type):
                 self._frames.remove(frame)
@@ -469,18 +460,18 @@ class Channel:
         return None
 
     def wait_for(self, frame_type: type[F]) -> F | None:
-        """Wait for a frame of this kind, remove it from the queue and return it; None if the socket is closed."""
+        """Block until a frame of this type arrives, and pop it. Return None if the socket is closed."""
         while (frame := self.take(frame_type)) is None:
             if not self.receive():
                 return None
         return frame
 
     def clear(self) -> None:
-        """Drop all received frames."""
+        """Discard all buffered frames."""
         self._frames.clear()
 
     def send(self, frame: Frame, fds: Sequence[int] = ()) -> bool:
-        """Send one frame, with copies of these descriptors; return False if the socket is closed at either end."""
+        """Send a frame, with ``fds`` as ancillary data. Return False if either end is closed."""
         data = encode(frame)
         try:
             self._sock.sendall(data[socket.send_fds(self._sock, [data], fds) :] if fds else data)
@@ -489,16 +480,15 @@ class Channel:
         return True
 
 
-# --- the results of attempts -----------------------------------------------------------------------------------------
+# --- results and reports ----------------------------------------------------------------------------------------------
 
 
 def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, run_dir: Path) -> None:
-    """Add what the task returned to its report. If that cannot be a result, change the outcome to ``failed``.
+    """Attach the task's return value to its report, or fail the attempt if it is too large or of the wrong type.
 
     Args:
-        result: what the task returned.
-        mode: the kind's ``result`` setting (``raftd.tasks.registry``): ``auto``, ``inline`` or ``blob``.
-        run_dir: a large result is written to a file in this directory.
+        mode: ``TaskKind.result``: ``auto``, ``inline`` or ``blob``.
+        run_dir: where large results are spilled.
     """
     if result is None and mode != "blob":
         return
@@ -521,7 +511,7 @@ def add_result(report: EndReport, result: Any, mode: str, request: RunRequest, r
 
 
 def add_failure_result(report: EndReport, data: bytes, request: RunRequest, run_dir: Path) -> None:
-    """Add the result of a failed task to its report. If it is too large, drop it and keep the reason."""
+    """Attach a failed task's result to its report. An oversized result is dropped, preserving the failure reason."""
     if 0 < len(data) <= request.result_limit_bytes:
         _add_data(report, data, False, request, run_dir)
 
@@ -534,7 +524,7 @@ def _add_data(report: EndReport, data: bytes, as_blob: bool, request: RunRequest
     try:
         path.write_bytes(data)
     except OSError:
-        path.unlink(missing_ok=True)  # the part that was written before the disk was full
+        path.unlink(missing_ok=True)  # a full disk leaves a partial file
         raise
     report.result, report.path = "file", bytes(path)
 
@@ -543,13 +533,13 @@ _REPORT_FILE = "ended"
 
 
 def write_report(run_dir: Path, report: EndReport) -> None:
-    """Write the report of an attempt's end to a file. The slot reads the file when this process has ended."""
+    """Write the report to a file, for the slot to read after this process exits."""
     with replacing(run_dir / _REPORT_FILE) as file:
         file.write(encode(report))
 
 
 def read_report(run_dir: Path) -> EndReport | None:
-    """Return the report that ``write_report`` has written into this directory; None if there is none."""
+    """Return the report left by ``write_report``, if any."""
     try:
         (report,) = Decoder().feed((run_dir / _REPORT_FILE).read_bytes())
     except FileNotFoundError:
@@ -562,49 +552,46 @@ MAX_REASON = 500
 
 
 def describe_error(error: BaseException, suffix: str = "") -> str:
-    """Describe an exception in one line of at most ``MAX_REASON`` characters, plus ``suffix``."""
+    """Format an exception as a one-line reason (see ``shorten``)."""
     try:
         text = str(error)
-    except (
-        Exception
-    ) as str_error:  # the exception's class comes from the task, and its __str__ may raise anything
+    except Exception as str_error:  # a user-defined __str__ can raise anything
         text = f"(its str() raised {type(str_error).__name__})"
     return shorten(f"{type(error).__name__}: {text}", suffix)
 
 
 def shorten(text: str, suffix: str = "") -> str:
-    """Shorten a text to one line of at most ``MAX_REASON`` characters; ``suffix`` is appended and never cut."""
+    """Collapse ``text`` to one line and truncate it so that it fits in ``MAX_REASON`` together with ``suffix``."""
     text = " ".join(text.split()).removesuffix(":")
     max_chars = MAX_REASON - len(suffix) - 2 if suffix else MAX_REASON
     text = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
     return (f"{text}: {suffix}" if suffix else text).encode("utf-8", "replace").decode()
 
 
-# --- the queue of attempts -------------------------------------------------------------------------------------------
+# --- the attempt queue ------------------------------------------------------------------------------------------------
 
 
-# A slot takes the next attempt as soon as the previous one has ended. So it need not wait for raftd between two short
-# tasks, and raftd can handle the ends of many attempts at once.
+# A slot dequeues the next attempt as soon as the previous one finishes. This saves a round trip between short tasks and
+# lets raftd process completions in batches.
 #
-# The queue is a socket pair. raftd writes one message for each attempt to one end, and the slot reads from the other
-# end. raftd can read from that end, too, and so take back attempts. The kernel gives each message to only one reader.
-# So the slot never begins an attempt that raftd has taken back.
+# The queue is a socket pair that carries one message per attempt. raftd also holds the read end, so it can retract
+# attempts by reading them itself. The kernel delivers each message to exactly one reader, so the slot never starts a
+# retracted attempt.
 
 _MAX_MESSAGE_BYTES = 65_536
-"""The maximum size of one message in a slot's queue. The queue is a socket, and the operating system limits the size of
-its messages. If a ``RunRequest`` is larger, a ``LargeRequest`` takes its place."""
+"""The OS limits the message size on a socket, so a larger ``RunRequest`` is queued as a ``LargeRequest``."""
 _BUFFER_BYTES = 262_144
-"""The size of the socket's buffer: enough for about 300 small requests. The system may allow less."""
+"""The requested socket buffer size, enough for about 300 small requests. The OS may grant less."""
 
 _queue_decoder = msgspec.msgpack.Decoder(RunRequest | LargeRequest)
 
 
 class QueueWriter:
-    """raftd's end of a queue.
+    """raftd's end of the attempt queue.
 
     Args:
-        writer: the socket for new attempts.
-        reader: the socket from which the slot reads. ``take_back`` also reads from it.
+        writer: the write end.
+        reader: the read end, shared between the slot and ``take_back``.
     """
 
     def __init__(self, writer: socket.socket, reader: socket.socket) -> None:
@@ -612,10 +599,10 @@ class QueueWriter:
         self._reader = reader
         writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
         writer.setblocking(False)
-        reader.shutdown(socket.SHUT_WR)  # the process of the task has this end, and must not write to it
+        reader.shutdown(socket.SHUT_WR)  # task processes hold this end and must not write to it
 
     def put(self, request: RunRequest) -> bool:
-        """Append an attempt; return False if the queue is full."""
+        """Enqueue an attempt. Return False if the queue is full."""
         data = _encoder.encode(request)
         if len(data) > _MAX_MESSAGE_BYTES:
             data = _encoder.encode(LargeRequest(request.token))
@@ -626,10 +613,10 @@ class QueueWriter:
         return True
 
     def take_back(self) -> frozenset[str]:
-        """Remove all attempts from the queue, and return their tokens.
+        """Retract all queued attempts and return their tokens.
 
-        The slot may take an attempt while this method runs. Example: the queue contains the attempts 4, 5 and 6. This
-        method removes 4, the slot takes 5, and this method removes 6. So it returns 4 and 6, and the slot runs 5.
+        This races with the slot, so the result can have gaps: with 4, 5 and 6 queued, we may retract 4 and 6 while the
+        slot dequeues and runs 5.
         """
         tokens: set[str] = set()
         while True:
@@ -650,11 +637,7 @@ IDLE_TIMEOUT_S = 1
 
 
 class QueueReader:
-    """The slot's end of its queue.
-
-    Args:
-        fd: the socket.
-    """
+    """The slot's end of the attempt queue."""
 
     def __init__(self, fd: int) -> None:
         self._sock = socket.socket(fileno=ReservedFd(fd).fd)
@@ -666,18 +649,18 @@ class QueueReader:
         return self._sock.fileno()
 
     def detach(self) -> None:
-        """Let ``take`` return None in this process from now on, also if a signal has just interrupted it."""
+        """Make ``take`` return None in this process from now on, including a call that a signal just interrupted."""
         with open(os.devnull, "rb") as devnull:
             os.dup2(devnull.fileno(), self.fileno(), inheritable=False)
 
     def take(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
-        """Remove the next attempt from the queue and return it; return None if raftd has closed the queue.
+        """Dequeue the next attempt, or return None if raftd has closed the queue.
 
         Args:
-            wait: whether to wait for an attempt, for ``IDLE_TIMEOUT_S`` seconds.
+            wait: whether to block for up to ``IDLE_TIMEOUT_S``.
 
         Raises:
-            BlockingIOError: there is no attempt.
+            BlockingIOError: the queue is empty.
         """
         try:
             size = self._sock.recv_into(self._buffer, 0, 0 if wait else socket.MSG_DONTWAIT)
@@ -689,13 +672,11 @@ class QueueReader:
 
 
 def take_request(queue: QueueReader, channel: Channel, *, wait: bool = True) -> RunRequest | None:
-    """Take the next attempt from the queue; return None if raftd has closed the queue or the socket.
+    """Like ``QueueReader.take``, but resolve a ``LargeRequest`` over ``channel``.
 
-    Args:
-        channel: the socket to raftd, through which large attempts are sent.
-        wait: see ``QueueReader.take``, also for the errors.
+    Return None if raftd has closed the queue or the channel.
     """
-    channel.clear()  # drop messages for the previous attempt: requests to stop it, and blobs that it wanted
+    channel.clear()  # drop the previous attempt's stop requests and blob responses
     request = queue.take(wait=wait)
     if isinstance(request, LargeRequest):
         channel.send(FetchRequest())

@@ -1,20 +1,19 @@
-"""An interpreter: the process that runs the Python tasks of one program, one after the other.
+"""The interpreter process, which runs one program's Python tasks sequentially.
 
-Its slot starts it for the first task of a program. So functions of one program can see what earlier ones have left in
-the process, as in a process pool, but nothing of other programs. The interpreter takes the next attempts directly from
-the slot's queue, and reports directly to raftd. When it finds an attempt of another program, it gives that attempt and
-the queue back to the slot.
+The slot starts an interpreter for each submitting program. As in a process pool, calls see state left by earlier calls
+from the same program, but never by other programs. The interpreter consumes the slot's queue and reports to raftd
+directly. When it dequeues another program's attempt, it hands both the attempt and the queue back to the slot.
 
-An interpreter with GPUs or a memory limit gives back the queue after each attempt, and the slot passes its report on.
-So the slot can measure each attempt, and another slot can kill the idle interpreter without hitting the next attempt.
+An interpreter with GPUs or a memory limit releases the queue after every attempt and reports through the slot. This
+lets the slot measure each attempt, and lets another slot kill the idle interpreter without racing with the next one.
 
-Threads and child processes stay between attempts, too. They end with the interpreter, and the slot ends it before it
-reports an attempt that was stopped or may run again.
+Threads and child processes also survive between attempts. They die with the interpreter, which the slot kills before it
+reports an attempt that was stopped or whose task may run again.
 
-stdout and stderr are pipes that raftd reads. So raftd gets all output, also that of native code and child processes,
-and can limit it without an error in the task. When raftd receives an ``EndReport``, all that the attempt wrote is in
-the pipes already. Each interpreter has its own pipes, because its threads and children may print while the slot runs a
-task of another program.
+stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can
+truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
+its ``EndReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the slot
+runs another program's task.
 """
 
 from __future__ import annotations
@@ -79,22 +78,22 @@ from raftd.tasks.context import (
 from raftd.tasks.kind import TaskKind
 
 MAX_CHILDREN = 500
-"""An interpreter with more children ends after the attempt. Orphans of its tasks stay its children also when they have
-ended. It cannot reap them, because that could take the exit status of a child from the task that has started it."""
+"""An interpreter with more children than this is recycled after the attempt.
+
+Orphans accumulate as zombies. Reaping them could steal an exit status from a task that is waiting for its own child.
+"""
 
 
 class Interpreter:
-    """Runs the attempts of one owner.
+    """Runs the attempts that share one ``InterpreterOwner``.
 
     Args:
-        slot: the socket to the slot.
-        channel: the socket to raftd.
-        queue: the attempts of the slot.
-        run_dir: the directory of the slot, where raftd finds large results.
-        tmp_dir: the directory of this process.
-        environment: the environment variables of this process.
-        threads: how many threads numeric libraries should start.
-        project_dir: a copy of a Python project in which all attempts run; None: each has its own directory.
+        slot: the channel to the slot.
+        channel: the channel to raftd.
+        run_dir: the slot's directory, where raftd picks up large results.
+        tmp_dir: this process's scratch directory.
+        threads: the thread count for numeric libraries.
+        project_dir: a copy of the Python project in which all attempts run, or None for per-attempt directories.
     """
 
     def __init__(
@@ -127,11 +126,11 @@ class Interpreter:
         self._kind: TaskKind | None = None
         self._limits: ProcessLimits | None = None  # None if the node sets no limits
         self.must_exit = False
-        self._has_program = False  # whether functions can import the modules of their program
-        self._applied_rlimits: object = None  # the resource limits of the submitter that were set last
+        self._has_program = False  # whether the program's modules are importable
+        self._applied_rlimits: object = None  # the submitter rlimits that were last applied
 
     def serve(self) -> None:
-        """Run attempts until the slot or raftd closes its socket, or until this process cannot run another one."""
+        """Run attempts until the slot or raftd disconnects, or this process is no longer reusable."""
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
         signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
@@ -166,19 +165,19 @@ class Interpreter:
                 request = self._receive_from_slot()
                 continue
             if not can_continue or not self._channel.send(report):
-                # The slot passes the report on when nothing of this process is left, threads included.
+                # The slot forwards the report once this process and all its threads are gone.
                 if self._slot.intact and self._slot.send(report):
-                    # Wait to be killed together with all children, so that none reacts to the end of this process.
+                    # Wait to be killed together with our children, so that none of them reacts to our exit.
                     self._slot.wait_for(Continue)
                 else:
-                    write_report(self._tmp_dir, report)  # the task has closed all descriptors
+                    write_report(self._tmp_dir, report)  # the task closed our descriptors
                 return
             if report.has_output and self._channel.wait_for(Continue) is None:
                 return
             request = self._next_request()
 
     def _on_exit_signal(self, *_: object) -> None:
-        # An exception could lose an attempt that this process has just taken from the queue.
+        # Raising here could lose an attempt that was just dequeued.
         if not self.must_exit:
             self.must_exit = True
             self._queue.detach()
@@ -189,13 +188,13 @@ class Interpreter:
             if (request := take_request(self._queue, self._channel)) or not self.must_exit:
                 return request
         except BlockingIOError:
-            pass  # the queue was empty for a while
+            pass  # idle timeout
         self._slot.send(Idle())
         return self._receive_from_slot()
 
     def _receive_from_slot(self) -> RunRequest | None:
         request = self._slot.wait_for(RunRequest)
-        # The slot may have received the signal of a stop for this attempt before it passed the attempt on.
+        # The SIGTERM for this attempt may have gone to the slot before the handoff.
         self._link.expect_stop()
         return request
 
@@ -205,14 +204,14 @@ class Interpreter:
         """Run an attempt.
 
         Returns:
-            The report of its end, and whether this process can run another attempt. For a program, its command line.
+            Its report and whether this process is reusable, or a command line if the kind runs a program.
         """
         context = self._link.begin(request)
         try:
             if self._kind is None:
                 self._kind = registry.find(request.kind)
             kind = self._kind
-        except Exception as error:  # the module of a user's kind may raise anything when it is imported
+        except Exception as error:  # importing a third-party kind can raise anything
             return EndReport(request.token, "not_started", reason=describe_error(error)), True
         if syscalls.boottime_ms() >= request.deadline_ms:
             return EndReport(request.token, "not_started", reason=LEASE_EXPIRED), True
@@ -220,15 +219,15 @@ class Interpreter:
             try:
                 kind.check_env(request.env)
                 return CommandLine(tuple(kind.program(request.args)))
-            except Exception as error:  # the function of a user's kind may raise anything
+            except Exception as error:  # third-party code can raise anything
                 return EndReport(request.token, "failed", reason=describe_error(error)), True
         return self._call(kind, request, context)
 
     def _call(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
-        """Call the function of a kind; return the report of its end, and whether this process can continue."""
+        """Call the kind's function. Return the report and whether this process is reusable."""
         report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
-        violation = ""  # the error text of the limit that the task has exceeded
+        violation = ""  # the error message for an exceeded limit
         try:
             try:
                 kind.check_env(request.env)
@@ -252,7 +251,7 @@ class Interpreter:
                 _stop_timers()
                 self._remove_limits()
                 set_current_context(None)
-                restore_stdio()  # the task may have replaced stderr, and its error is printed next
+                restore_stdio()  # the task may have replaced stderr, which we need below
         except TaskCancelled as error:
             report.reason = describe_error(error)
         except NotStarted as error:
@@ -260,7 +259,7 @@ class Interpreter:
         except LimitExceeded as error:
             report.reason = violation = shorten(str(error))
             print(violation, file=sys.stderr)
-        except BaseException as error:  # also SystemExit: a task must not end its interpreter
+        except BaseException as error:  # including SystemExit, which must not exit the interpreter
             violation = request.limits.error_for_exception(error)
             report.reason, result = self._describe_failure(error, violation)
             report.traceback_bytes = getattr(error, "traceback_bytes", None)
@@ -269,11 +268,11 @@ class Interpreter:
         else:
             report.outcome = "succeeded"
         is_clean = self._complete(report, kind.result, request, result)
-        # A stop or an exceeded limit may have interrupted the task anywhere, so its modules may be in a broken state.
-        # And if the task runs again, no thread or child of this attempt may run at the same time.
+        # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
+        # will run again, this attempt's threads and children must not overlap with the next one.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
         if report.measured.missing_module:
-            # The task may run again. The next interpreter repeats the warnings of this result.
+            # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
         can_continue = (
             is_clean and is_final and not (kind.isolated or violation or _has_excess_leftovers(request))
@@ -282,27 +281,26 @@ class Interpreter:
         return report, can_continue
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
-        """Prepare for a kind that has a process of its own: its payload is its standard input."""
+        """Set up an isolated kind: notify the slot, and connect the payload to stdin."""
         self._slot.send(Isolated())
         with open_payload(request.payload, context.payload_file) as stdin:
             os.dup2(stdin.fileno(), 0)
 
     def _enter_runtime_env(self, kind: TaskKind, launch: Launch) -> None:
-        """Set what the attempt gets from its submitter: environment, directory, limits and Python modules."""
+        """Apply the submitter's environment variables, working directory, rlimits and Python modules."""
         if launch.umask is not None:
             os.umask(launch.umask)
         if launch.runtime is not None and launch.runtime.limits is not self._applied_rlimits:
             self._applied_rlimits = launch.runtime.limits
             set_limits(launch.limits())
         request = launch.request
-        # A task that returns files runs in a private directory, so that it cannot return files from its submitter's
-        # directory. If the task was submitted with a project (--project), the project's files are in the private
-        # directory, too, and Python imports the project's modules from there.
+        # A task with output files runs in a private directory, so that it cannot return the submitter's own files. With
+        # --project, that directory also holds the project, and its modules are imported from there.
         is_private = self._project_dir is not None or bool(request.outputs)
         directory = None if is_private else launch.directory()
-        # Stay there after the attempt: a thread that it has started may still open files with relative paths.
+        # Not restored after the attempt: lingering threads may still open relative paths.
         os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._tmp_dir))
-        if self._project_dir is not None:  # those of the submitter name another virtual environment
+        if self._project_dir is not None:  # the submitter's values point to another virtualenv
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
@@ -316,7 +314,7 @@ class Interpreter:
                 project=self._project_dir,
             )
             if launch.runtime.main is not None:
-                from raftd.tasks import main_program  # not at the top, because it imports cloudpickle
+                from raftd.tasks import main_program  # lazy: it imports cloudpickle
 
                 copy_dir = self._project_dir or (self._modules_dir if launch.runtime.modules else None)
                 main_program.enter(launch.runtime.main, copy_dir)
@@ -324,10 +322,10 @@ class Interpreter:
                 self._has_program = True
                 if launch.runtime.main is not None:
                     call_warnings.collect()
-                if self._project_dir is None:  # otherwise `import_first` has done it
+                if self._project_dir is None:  # otherwise `import_first` already did this
                     hide_node_packages()
             if launch.runtime.packages:
-                from raftd.tasks.package_versions import compare  # importlib.metadata loads slowly
+                from raftd.tasks.package_versions import compare  # lazy: slow to import
 
                 compare(
                     launch.runtime.packages,
@@ -336,15 +334,15 @@ class Interpreter:
                 )
 
     def _describe_failure(self, error: BaseException, violation: str) -> tuple[str, bytes]:
-        """Return the reason and the result of a task that has raised an exception, and print the traceback."""
+        """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""
         if isinstance(error, TaskFailed):
             return shorten(str(error), violation), error.result
-        trace = error.__traceback__  # skip the first entry: it is _call, not the task's code
+        trace = error.__traceback__  # the first frame is `_call`, so skip it
         traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         return describe_error(error, violation), b""
 
     def _complete(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
-        """Clean up after an attempt, and add its result to the report. Return whether this process can continue."""
+        """Clean up and attach the result to the report. Return whether this process is reusable."""
         is_clean = False
         try:
             is_clean = self._clean_up()
@@ -355,13 +353,13 @@ class Interpreter:
                 add_result(report, result, mode, request, self._run_dir)
             elif report.outcome == "failed" and result:
                 add_failure_result(report, result, request, self._run_dir)
-        except Exception as error:  # for example a full disk: the attempt fails, but the slot must not crash
+        except Exception as error:  # e.g. a full disk: fail the attempt, not the slot
             report.outcome = "stopped" if self._link.stopped else "failed"
             report.reason = report.reason or describe_error(error)
         return is_clean
 
     def _clean_up(self) -> bool:
-        """Clean up after an attempt; return whether the descriptors of this process are intact."""
+        """Clean up after an attempt. Return whether our descriptors are intact."""
         self._link.install_sigterm_handler()
         self._link.poll_stop()
         self._link.clean_workdir()
@@ -389,10 +387,10 @@ class Interpreter:
 
 
 def _exit_if_forked(parent: int) -> None:
-    """Exit if this process is not ``parent``: it is then a child that the task has forked.
+    """Exit if this is a child that the task forked.
 
-    A forked child that returns from the task's function ends here, as at the end of a script. Otherwise it would go on
-    as a second slot, clean up while its parent still runs, and report the end of the attempt.
+    A child that returns from the task function exits here, as it would at the end of a script. Otherwise it would act
+    as a second interpreter, cleaning up and reporting the attempt while its parent is still running.
     """
     if os.getpid() == parent:
         return
@@ -412,31 +410,31 @@ def _exit_if_forked(parent: int) -> None:
 
 
 def _stop_timers() -> None:
-    """Stop the timers that a task has set, so that they do not interrupt the next task."""
+    """Cancel the task's interval timers so that they cannot fire during the next task."""
     for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
         signal.setitimer(timer, 0)
 
 
 def _has_excess_leftovers(request: RunRequest) -> bool:
-    """Return whether the threads and children that tasks have left must not stay.
+    """Return whether leftover threads and children require recycling this interpreter.
 
-    If the node sets limits, none may stay, because nothing limits them between two attempts. The same applies if
-    raftd may still let the attempt fail, and the task would run again.
+    None are tolerated if the node sets resource limits, which are not enforced between attempts, or if raftd may still
+    fail the attempt and run the task again.
     """
     is_strict = request.limits or (request.limits_output and not request.is_last)
     if is_strict and _thread._count():
-        # The thread of a gRPC client ends when the client is deleted, and after joblib.Parallel that is the garbage
-        # collector's work. This takes much less time than starting another process.
+        # A gRPC client's thread exits when the client is finalized, which after joblib.Parallel takes a GC pass. That
+        # is much cheaper than starting a new interpreter.
         gc.collect()
     children = syscalls.own_children()
     return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 
 
 def serve(slot: int, interpreter: Interpreter) -> NoReturn:
-    """Run attempts in this process, which has just started, and end it.
+    """Initialize a new interpreter process, run attempts and exit.
 
     Args:
-        slot: the process id of the slot. If the slot dies, the kernel kills this process.
+        slot: the slot's pid. The kernel kills this process if the slot dies.
     """
     syscalls.die_with_parent(signal.SIGKILL)
     if os.getppid() != slot:
@@ -448,19 +446,18 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
         interpreter.serve()
         if interpreter.must_exit:
             normal_exit.exit_normally()
-    except BaseException:  # for example from a signal handler that a task has left
+    except BaseException:  # e.g. from a signal handler that a task left installed
         traceback.print_exc()
     finally:
-        os._exit(1)  # a normal exit would wait for the threads that tasks have left
+        os._exit(1)  # a normal exit would join the tasks' leftover threads
 
 
 def main(arguments: list[str]) -> NoReturn:
-    """Run an interpreter that was not forked from its slot.
+    """Entry point of a spawned (not forked) interpreter.
 
-    Arguments: the process id of the slot, the descriptors of the sockets to the slot and to raftd, of the queue and of
-    the supervisor's lock, the number of threads for numeric libraries, 1 if the attempts run in a Python project (else
-    0), 0 if the time that the machine sleeps does not count for leases (else 1), the directory of the slot, and that of
-    this process.
+    Arguments: ``SLOT_PID SLOT_FD CHANNEL_FD QUEUE_FD LOCK_FD THREADS IN_PROJECT WITH_SUSPEND RUN_DIR TMP_DIR``.
+    ``LOCK_FD`` is the supervisor's lock. ``IN_PROJECT`` is 1 for a Python project, and ``WITH_SUSPEND`` is 1 if system
+    suspend counts against leases. See ``Interpreter`` for the rest.
     """
     *numbers, run_dir, tmp_dir = arguments
     slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, with_suspend = map(int, numbers)

@@ -1,8 +1,8 @@
-"""The interpreters of a slot: how they are started, and when they end.
+"""Starting, reusing and evicting a slot's interpreters.
 
-Usually the slot forks, which takes about a millisecond. A fork has the Python, the options, the hash seed, the
-encoding and the editable installs of the slot. So a program that needs others gets an interpreter that is started anew,
-and so do a Python project and tasks with GPUs.
+The slot normally forks, which takes about a millisecond. A fork inherits the slot's Python executable, options, hash
+seed, encoding and editable installs, so a fresh process is spawned if the submitter differs in any of these. Python
+projects and GPU tasks are always spawned.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.surroundings import MainProgram
 
 KEEP_ALIVE_MS = 60_000
-"""How long to keep an interpreter after its last attempt, because the next one may come soon, and imports are slow."""
+"""How long an idle interpreter stays warm, to spare the next attempt its slow imports."""
 
 ADDED_KEEP_ALIVE_MS = 4_000
-"""The same in an added slot. The node kills that after 10 idle seconds, and its interpreters need time to exit."""
+"""The keep-alive in an added slot. The node kills those after 10 idle seconds, and interpreters need time to exit."""
 
 MAX_IDLE = 16
-"""How many idle interpreters a slot keeps. If there are more, it ends the one that has been idle for longest."""
+"""The maximum number of idle interpreters per slot. The least recently used is evicted first."""
 
 LOW_MEMORY_FRACTION = 0.1
-"""If less than this part of the machine's memory is available, a slot keeps only one idle interpreter."""
+"""When less than this fraction of system memory is available, a slot keeps only one idle interpreter."""
 
 _STARTUP_VARIABLES = (
     b"LD_",
@@ -52,27 +52,28 @@ _STARTUP_VARIABLES = (
     b"PYTHONMALLOC",
     b"PYTHONUTF8",
 )
-"""Programs read variables whose names begin like this only when they start."""
+"""Prefixes of variables that are read only at process startup."""
 
 _LOCALE_VARIABLES = (b"LANG", b"LC_", b"LOCPATH", b"PYTHONUTF8", b"PYTHONCOERCECLOCALE")
 
 _SKIPPED_OPTIONS = ("-I", "-E", "-B")
-"""Options that are not passed to interpreters. With the first two, Python ignores ``PYTHONHASHSEED``, and functions on
-different slots would compute other hashes. The last one can be set later (``raftd.tasks.main_program``)."""
+"""Options that interpreters do not inherit.
+
+``-I`` and ``-E`` ignore ``PYTHONHASHSEED``, so hashes would differ between slots. ``-B`` is applied at run time instead
+(``raftd.tasks.main_program``).
+"""
 
 
 class InterpreterProcess:
-    """An interpreter of this slot.
+    """The slot's handle on an interpreter.
 
     Attributes:
-        owner: to whom it belongs.
-        channel: the socket to it.
-        tmp_dir: the directory for its files.
-        program_fd: becomes readable when the submitter's program has ended; -1 if the program is not on this machine.
-        idle_since_ms: when it gave back the queue.
-        is_isolated: whether it runs only one attempt, of an isolated kind.
+        tmp_dir: its scratch directory.
+        program_fd: becomes readable when the submitting program exits; -1 if that program is remote.
+        idle_since_ms: when it released the queue.
+        is_isolated: whether it is dedicated to one attempt of an isolated kind.
         was_terminated: whether the slot has received SIGTERM since it handed over the queue.
-        usage: checks what its attempts use; None if they have no limit that needs this.
+        usage: the usage monitor, if any limit requires one.
     """
 
     def __init__(
@@ -96,29 +97,26 @@ class InterpreterProcess:
         self._stack = stack
 
     def receive(self) -> Frame | None:
-        """Return the next message from the interpreter, or None if there is none now."""
+        """Return the interpreter's next frame, if any, without blocking."""
         if not self.channel.has_frames:
             with suppress(BlockingIOError):
                 self.channel.receive(socket.MSG_DONTWAIT)
         return self.channel.take(Frame)
 
     def close(self) -> None:
-        """Release what belongs to this process, which must have ended."""
+        """Release the descriptors and scratch directory. The process must have exited."""
         self._stack.close()
 
 
 class InterpreterPool:
-    """Starts, keeps and ends the interpreters of a slot.
+    """A slot's interpreters, at most one per ``InterpreterOwner``.
 
     Args:
-        children: the child processes of the slot.
-        programs: installs the packages of Python projects.
-        channel: the socket to raftd.
-        queue: the attempts of the slot.
-        lock_fd: the supervisor's lock, which every process of a slot holds.
-        run_dir: the directory of the slot.
-        environment: the environment variables of the slot.
-        is_added: whether the node has added the slot because attempts wait for other tasks.
+        programs: installs the dependencies of Python projects.
+        channel: the channel to raftd.
+        lock_fd: the supervisor's lock, which the slot and all its interpreters hold.
+        run_dir: the slot's directory.
+        is_added: whether the node added this slot because attempts are blocked on other tasks.
     """
 
     def __init__(
@@ -145,7 +143,7 @@ class InterpreterPool:
         self._pth_mtimes = _pth_mtimes()
 
     def find(self, request: RunRequest) -> InterpreterProcess | None:
-        """Return the interpreter for this attempt, if there is one. It is not idle any more."""
+        """Return the existing interpreter for this attempt, if any, and mark it busy."""
         process = self._by_owner.get(interpreter_owner(request))
         if process is not None:
             self._children.idle.pop(process.pid, None)
@@ -154,15 +152,14 @@ class InterpreterPool:
         return process
 
     def start(self, launch: Launch, threads: int) -> InterpreterProcess:
-        """Start the interpreter for an attempt.
+        """Start an interpreter for an attempt.
 
         Args:
-            launch: the attempt.
-            threads: how many threads numeric libraries should start in it.
+            threads: the thread count for numeric libraries.
 
         Raises:
-            BuildFailed: the packages of its Python project cannot be installed.
-            OSError: there is no process, memory or descriptor left.
+            BuildFailed: the project's dependencies could not be installed.
+            OSError: out of processes, memory or descriptors.
         """
         self._serial += 1
         tmp_dir = self._run_dir / f"python-{self._serial}"
@@ -170,8 +167,8 @@ class InterpreterPool:
         owner = interpreter_owner(launch.request)
         for old in self._by_owner.values():
             if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
-                self._children.request_exit(old.pid)  # its code is outdated, and it may hold much memory
-        if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can refuse it
+                self._children.request_exit(old.pid)  # its code is stale, and it may hold a lot of memory
+        if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can reject it
             launch.env = dict(self._environment.original)
         with ExitStack() as stack:
             stack.callback(remove_tree, tmp_dir)
@@ -196,7 +193,7 @@ class InterpreterPool:
         return process
 
     def remove(self, process: InterpreterProcess) -> None:
-        """Forget an interpreter, and kill it with everything that it has started. No program may run in the slot."""
+        """Kill an interpreter's process tree and drop it from the pool. The slot must not be running a program."""
         self._by_owner.pop(process.owner, None)
         self._children.kill(process.pid)
         self._children.kill_others()
@@ -206,7 +203,7 @@ class InterpreterPool:
     # --- idle interpreters ------------------------------------------------------------------------------------------
 
     def set_idle(self, process: InterpreterProcess) -> None:
-        """Keep an interpreter that has given back the queue. An interpreter for a single attempt ends."""
+        """Return an interpreter to the pool after it releases the queue. A dedicated interpreter is removed."""
         process.idle_since_ms = syscalls.boottime_ms()
         if process.owner.token:
             self.remove(process)
@@ -214,9 +211,9 @@ class InterpreterPool:
             self._children.idle[process.pid] = process.program_fd
 
     def evict_idle(self) -> None:
-        """Remove interpreters that have ended, and ask those to exit that were idle for too long.
+        """Remove dead interpreters, and shut down expired or surplus ones.
 
-        No interpreter may have the queue.
+        No interpreter may be holding the queue.
         """
         now_ms = syscalls.boottime_ms()
         by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
@@ -229,7 +226,7 @@ class InterpreterPool:
                 self._children.request_exit(process.pid)
 
     def timeout_ms(self) -> int | None:
-        """Return after which time ``evict_idle`` must be called, or None if no interpreter is idle."""
+        """Return the time until ``evict_idle`` is next due, or None if no interpreter is idle."""
         since_ms = [
             proc.idle_since_ms for proc in self._by_owner.values() if proc.pid not in self._children.exiting
         ]
@@ -238,7 +235,7 @@ class InterpreterPool:
     # --- starting ---------------------------------------------------------------------------------------------------
 
     def _command(self, launch: Launch, tmp_dir: Path, stack: ExitStack) -> Sequence[str] | None:
-        """Return the command of a new interpreter, without arguments; None if a fork is as good."""
+        """Return the command prefix for spawning an interpreter, or None if a fork will do."""
         if PROJECT in launch.request.files:
             directory = tmp_dir / "project"
             launch.context.files.write_to(directory)
@@ -266,7 +263,7 @@ class InterpreterPool:
     def _fork(self, kind: str, slot_fd: int, pipe: int, tmp_dir: Path, threads: int) -> int:
         import_node_sdk()
         if kind == "python":
-            # Import this before the fork, so that not every interpreter has to do it.
+            # Preload, so that all forks share the import.
             importlib.import_module("raftd.tasks.pickles")
         slot = os.getpid()
         pid = os.fork()
@@ -292,15 +289,15 @@ class InterpreterPool:
             os._exit(1)
 
     def _close_slot_fds(self, *needed: int) -> None:
-        """Close the descriptors that belong to the slot and to other interpreters.
+        """In a forked child, close the descriptors that belong to the slot and its other interpreters.
 
-        Objects that use them still exist in this process. They are never deleted, because it ends without returning
-        from the functions that refer to them. So no object closes a number that is used again.
+        Their wrapper objects still exist here, but are never finalized because the child exits without unwinding the
+        stack. They therefore cannot close a descriptor number that has been reused.
         """
         keep = {*needed, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *task_fds()}
         for fd in map(int, os.listdir("/proc/self/fd")):
             if fd not in keep:
-                with suppress(OSError):  # one of them is that of the directory, which is closed already
+                with suppress(OSError):  # listdir's own descriptor is already closed
                     os.close(fd)
 
     def _spawn(
@@ -310,14 +307,14 @@ class InterpreterPool:
         in_project = PROJECT in launch.request.files
         numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
         env = self._environment.original | _startup_variables(launch.env)
-        if in_project:  # the packages in these directories would replace those of the project
+        if in_project:  # PYTHONPATH would shadow the project's packages
             env.pop(b"PYTHONPATH", None)
         if _has_own_encoding(launch):
             env = {name: value for name, value in env.items() if not name.startswith(_LOCALE_VARIABLES)}
             env |= {name: value for name, value in launch.env.items() if name.startswith(_LOCALE_VARIABLES)}
-        if _has_own_python(launch):  # it may need any variable of its program, and none of the node
+        if _has_own_python(launch):  # it needs the submitter's environment, not the node's
             env = launch.env_in(str(tmp_dir))
-        if launch.request.gpus:  # the module of a kind may use them as soon as it is imported
+        if launch.request.gpus:  # a kind's module may use the GPUs at import time
             env = with_gpus(env, launch.request, self._environment.original)
         process = subprocess.Popen(
             [*command, *map(str, numbers), str(self._run_dir), str(tmp_dir)],
@@ -326,20 +323,20 @@ class InterpreterPool:
             env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
             pass_fds=(*fds, pipe),
         )
-        process.returncode = 0  # `children` reaps the process, so Popen must not wait for it
+        process.returncode = 0  # `children` reaps it, so Popen must not
         return process.pid
 
 
 def _startup_code(project: Sequence[str], *, with_node_packages: bool = True) -> str:
-    """Return the code with which a new interpreter starts.
+    """Return the ``python -c`` script that starts a spawned interpreter.
+
+    The target Python may have another raftd version installed. The script loads the node's, so that the protocol
+    matches, and ``import_first`` then loads the matching raftctl.
 
     Args:
-        project: directories with the modules of a Python project. The interpreter also has the project's packages. If
-            the project needs other versions of some packages than raftd, both get their own (``own_packages``).
-        with_node_packages: whether tasks can import the node's packages if the interpreter lacks them.
-
-    The interpreter may have another version of raftd. It must use that of the node, to understand its messages.
-    ``import_first`` then loads the matching raftctl.
+        project: a Python project's source directories. Where its dependencies conflict with raftd's, each side keeps
+            its own version (``own_packages``).
+        with_node_packages: whether imports fall back to the node's packages.
     """
     version = sys.version_info[:2]
     message = f"the project must use Python {version[0]}.{version[1]}, because raftd uses this version to run functions"
@@ -354,7 +351,7 @@ import_first({main.__module__!r}, {node_path!r}, {list(project)!r}, {with_node_p
 
 
 def _has_own_python(launch: Launch) -> bool:
-    """Return whether the submitter runs on this machine, but in another Python or virtual environment than the node."""
+    """Return whether the submitter is local but uses a different Python or virtualenv than the node."""
     program = _main_program(launch)
     if (
         launch.runtime is None
@@ -363,36 +360,35 @@ def _has_own_python(launch: Launch) -> bool:
         or PROJECT in launch.request.files
     ):
         return False
-    # A virtual environment is chosen by the directory of the link, and has several links, such as python and python3.
+    # A virtualenv is identified by the symlink's directory, not its name (python, python3).
     theirs, ours = (
         (path.parent.resolve(), path.resolve()) for path in map(Path, (program.executable, sys.executable))
     )
-    # In a program that contains Python, for example one made by PyInstaller, `sys.executable` is that program.
+    # With an embedded Python, as in PyInstaller, `sys.executable` is the application itself.
     is_python = os.path.basename(program.executable).startswith("python")
     return theirs != ours and is_python and os.access(program.executable, os.X_OK)
 
 
 def _has_own_encoding(launch: Launch) -> bool:
-    """Return whether the submitter encodes the names of files in another way than this process."""
+    """Return whether the submitter's filesystem encoding differs from ours."""
     return launch.runtime is not None and launch.runtime.encoding not in ("", sys.getfilesystemencoding())
 
 
 def _pth_mtimes() -> dict[str, float]:
-    """Return the times of the ``.pth`` files. ``pip install -e`` writes one, and Python reads it only at its start."""
+    """Return the mtimes of all ``.pth`` files, which ``pip install -e`` writes and Python reads only at startup."""
     mtimes: dict[str, float] = {}
     for directory in (*site.getsitepackages(), site.getusersitepackages()):
-        with suppress(OSError), os.scandir(directory) as entries:  # not all of them exist
+        with suppress(OSError), os.scandir(directory) as entries:  # it may not exist
             mtimes.update((file.path, file.stat().st_mtime) for file in entries if file.name.endswith(".pth"))
     return mtimes
 
 
 def _main_program(launch: Launch) -> MainProgram | None:
-    """Return the main program of the submitter, or None."""
     return None if launch.runtime is None else launch.runtime.main
 
 
 def _hash_seed(launch: Launch) -> str:
-    """Return the seed of the hashes of texts. If the submitter has set none, it is the same on all nodes."""
+    """Return the submitter's ``PYTHONHASHSEED``, or the cluster-wide default."""
     program = _main_program(launch)
     return HASH_SEED if program is None else program.hash_seed or HASH_SEED
 
@@ -402,7 +398,7 @@ def _startup_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 def _open_submitter_pidfd(launch: Launch) -> int:
-    """Return a descriptor that becomes readable when the submitter's program has ended; -1 if that is unknown."""
+    """Return a descriptor that becomes readable when the submitting program exits, or -1 if unavailable."""
     is_local = launch.runtime is not None and launch.runtime.is_local
     pid = launch.request.program.rpartition(".")[2]
     if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
@@ -410,6 +406,6 @@ def _open_submitter_pidfd(launch: Launch) -> int:
     try:
         return os.pidfd_open(int(pid))
     except ProcessLookupError:
-        return os.open(os.devnull, os.O_RDONLY)  # it has ended, and this is always readable
-    except OSError:  # a sandbox does not allow pidfd_open, or there are too many open files
+        return os.open(os.devnull, os.O_RDONLY)  # already exited; always readable
+    except OSError:  # forbidden by a sandbox, or out of descriptors
         return -1

@@ -1,7 +1,7 @@
-"""The files of ``--stdout`` and ``--stderr``.
+"""Output redirection for ``--stdout`` and ``--stderr``.
 
-A program writes to them directly, so it never waits for the slot, and it gets the error if the disk is full. The slot
-copies what they get to its own stdout and stderr, from which raftd takes the output for ``raftctl logs``.
+The program writes to the files directly, so it never blocks on the slot and sees disk-full errors itself. The slot
+tails them to its own stdout and stderr, which raftd captures for ``raftctl logs``.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ _COPY_BYTES = 1024 * 1024
 
 
 class LogFiles:
-    """The open files of one program.
+    """A program's open log files.
 
     Attributes:
-        descriptors: their descriptors, by those that they replace (1 and 2).
+        descriptors: redirected descriptor (1 or 2) -> log file descriptor.
     """
 
     def __init__(self, descriptors: dict[int, int]) -> None:
@@ -34,10 +34,10 @@ class LogFiles:
             del self._copied_bytes[2]
 
     def copy(self) -> bool:
-        """Copy a part of what the files have got since the last call. Return whether there was anything."""
+        """Copy the next chunk of new output from each file. Return whether there was any."""
         has_copied = False
         for fd, copied in self._copied_bytes.items():
-            # `echo >/dev/stderr` opens the file again, and empties it.
+            # `echo >/dev/stderr` reopens and truncates the file.
             offset = copied if os.fstat(self.descriptors[fd]).st_size >= copied else 0
             if data := os.pread(self.descriptors[fd], _COPY_BYTES, offset):
                 self._copied_bytes[fd] = offset + os.write(fd, data)
@@ -47,13 +47,13 @@ class LogFiles:
 
 @contextmanager
 def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
-    """Create or empty the files of an attempt, and their directories. At the end, copy the rest of them.
+    """Create or truncate an attempt's log files, creating directories as needed. Copy any remaining output on exit.
 
     Args:
-        directory: the working directory of the program; None if it is deleted afterwards.
+        directory: the program's working directory, or None if it is temporary.
 
     Raises:
-        TaskFailed: a file cannot be written, or would be deleted with the directory.
+        TaskFailed: a file is not writable, or would be deleted with the temporary directory.
     """
     descriptors = {}
     with ExitStack() as files:
@@ -76,7 +76,7 @@ def _create(path: str, umask: int | None) -> int:
     previous_umask = None if umask is None else os.umask(umask)
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        # With O_APPEND, stdout and stderr can be the same file.
+        # O_APPEND allows stdout and stderr to share a file.
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o666)
     except OSError as error:
         raise TaskFailed(f"the output cannot be written to {path!r}: {error.strerror}") from None

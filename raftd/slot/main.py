@@ -1,12 +1,12 @@
-"""A slot: the small process that starts everything that runs on one slot of a node, one attempt after the other.
+"""The slot process: a small fork server that runs one attempt at a time.
 
-The supervisor starts it as ``python -m raftd.slot.main``. It runs programs itself (``programs``), and starts an
-interpreter for the Python tasks of each program that submits some (``interpreter_pool``). It has only one thread, and
-imports neither large libraries nor code of users. So it can fork safely and within about a millisecond, and nothing
-that a task does to its process can reach a task of another program.
+The supervisor starts it as ``python -m raftd.slot.main``. It launches programs directly (``programs``) and delegates
+Python tasks to one interpreter per submitting program (``interpreter_pool``). It is single-threaded and imports neither
+large libraries nor user code. Forking is therefore safe and takes about a millisecond, and no process state leaks
+between different programs' tasks.
 
-Only one process at a time takes attempts from the slot's queue, and reads the socket to raftd: the interpreter that has
-run the last attempt, or the slot itself.
+The attempt queue and the socket to raftd have one reader at a time: either the slot or the interpreter that ran the
+last attempt.
 """
 
 from __future__ import annotations
@@ -66,14 +66,13 @@ _AUTOGROUP_RETRY_S = 0.03
 
 
 class Slot:
-    """Runs attempts, one after the other.
+    """Runs attempts sequentially.
 
     Args:
-        channel: the socket to raftd.
-        queue: the attempts.
+        channel: the channel to raftd.
         lock_fd: the supervisor's lock.
-        run_dir: the directory of this process.
-        supervisor: the process id of the parent.
+        run_dir: this process's scratch directory.
+        supervisor: the parent's pid.
         is_added: see ``main``.
     """
 
@@ -113,7 +112,7 @@ class Slot:
                 try:
                     request = take_request(self._queue, self._channel, wait=False)
                 except BlockingIOError:
-                    continue  # raftd has taken the attempt back
+                    continue  # raftd retracted the attempt
                 if request is None:
                     self._children.exit()
                 return request
@@ -121,14 +120,14 @@ class Slot:
     # --- attempts ---------------------------------------------------------------------------------------------------
 
     def _run(self, request: RunRequest) -> RunRequest | None:
-        """Run an attempt, or let an interpreter run it.
+        """Run an attempt or delegate it to an interpreter.
 
         Returns:
-            The next attempt, if an interpreter has taken one of another program from the queue.
+            The next attempt, if the interpreter dequeued one that belongs to another program.
         """
         self._children.exit_grace_ms = request.exit_grace_ms
         syscalls.stop_interpreters(request.end_first, request.exit_grace_ms)
-        # The slot knows only the kinds of this project. Those of other packages are imported by interpreters.
+        # The slot knows only the built-in kinds. Third-party kinds are imported in interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
             self._report(self._run_program(kind.program(request.args), request))
@@ -144,15 +143,15 @@ class Slot:
                 self._report(result)
                 return None
             process = result
-            # The interpreter itself limits the CPU time of each attempt.
+            # The interpreter enforces the per-attempt CPU limit itself.
             self._monitor_usage(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
-        # Do not forward the SIGTERM of an earlier attempt. The interpreter itself checks for a pending stop.
+        # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
         return self._supervise(process, request)
 
     def _try_launch(self, request: RunRequest, work: Callable[[Launch], T]) -> T | EndReport:
-        """Do some work for an attempt. If it fails, return the report of the attempt's end."""
+        """Call ``work`` with the attempt's launch parameters, converting any failure to an ``EndReport``."""
         outcome: Outcome = "failed"
         try:
             context = self._link.begin(request)
@@ -168,8 +167,7 @@ class Slot:
         except TaskFailed as error:
             reason = shorten(str(error))
         except Exception as error:
-            # For example, the program does not exist, or the disk is full. The attempt fails, but the slot must not
-            # crash.
+            # A missing program or a full disk, for example, must fail the attempt rather than crash the slot.
             reason = describe_spawn_error(error)
         return EndReport(request.token, outcome, reason=reason)
 
@@ -178,8 +176,7 @@ class Slot:
         if started_at_ms >= request.deadline_ms:
             return EndReport(request.token, "not_started", reason=LEASE_EXPIRED)
         report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
-        # Some programs leave their output non-blocking, for example those for Node.js. The next program has the same
-        # pipes, and would lose a part of its output.
+        # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
         self._link.clean_workdir()
@@ -189,8 +186,8 @@ class Slot:
         return report
 
     def _report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
-        """Report the end of an attempt of which no process is left, and wait until raftd has read its output."""
-        # The slot cannot see whether the pipes of an interpreter are empty.
+        """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""
+        # The slot cannot tell whether an interpreter's pipes are empty.
         report.has_output = report.has_output or from_interpreter or has_unread_output()
         if not self._channel.send(report):
             self._children.exit()
@@ -209,14 +206,13 @@ class Slot:
         process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
 
     def _supervise(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
-        """Wait until an interpreter gives back the queue.
+        """Supervise an interpreter until it releases the queue.
 
         Args:
-            process: the interpreter, which takes attempts from the queue.
-            request: the last attempt that it got from this slot.
+            request: the last attempt that the slot handed to it.
 
         Returns:
-            The attempt of another program, if the interpreter has taken one from the queue.
+            The next attempt, if the interpreter dequeued one that belongs to another program.
         """
         started_at_ms = syscalls.boottime_ms()
         while True:
@@ -244,9 +240,7 @@ class Slot:
             if self._children.was_terminated:
                 self._children.was_terminated, process.was_terminated = False, True
                 syscalls.send_signal((process.pid,), signal.SIGTERM)
-                syscalls.send_signal(
-                    (process.pid,), signal.SIGCONT
-                )  # a suspended process handles SIGTERM only then
+                syscalls.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
             if process.usage is not None and (violation := process.usage.exceeded()):
                 report = EndReport(request.token, "failed", violation, started_at_ms=started_at_ms)
                 report.ended_at_ms = syscalls.boottime_ms()
@@ -256,7 +250,7 @@ class Slot:
             self._children.wait([process.channel.fileno()], timeout_ms)
 
     def _finish_call(self, process: InterpreterProcess, report: EndReport) -> None:
-        """Report the end of an attempt in an interpreter, with what it has used. Keep or end the interpreter."""
+        """Add usage to an interpreter's report, keep or remove the interpreter, and forward the report."""
         report.sigterm = process.was_terminated
         if process.usage is not None:
             violation, used = process.usage.finish_call(process.pid)
@@ -275,7 +269,7 @@ class Slot:
         self._report(report, from_interpreter=report.interpreter is None)
 
     def _report_crash(self, process: InterpreterProcess, request: RunRequest) -> None:
-        """Tell raftd that an interpreter has ended while it had the queue."""
+        """Report that an interpreter died while holding the queue."""
         status = self._children.pop_status(process.pid)
         report = read_report(process.tmp_dir)
         self._interpreters.remove(process)
@@ -294,9 +288,9 @@ class Slot:
 
 
 def enter_session(nice: int) -> None:
-    """Start a new session with a lower priority.
+    """Start a new session at a lower priority.
 
-    The kernel limits how often the priority of a session can change, so retry that for up to 3 s.
+    The kernel rate-limits autogroup priority changes, so retry for up to 3 s.
     """
     os.setsid()
     syscalls.lower_priority(nice)
@@ -306,12 +300,11 @@ def enter_session(nice: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Run a slot. Arguments: ``SERIAL NICE SUPERVISOR_PID IS_ADDED COUNTS_SLEEP HASH_SEED WORK_DIR``.
+    """Run a slot. Arguments: ``SERIAL NICE SUPERVISOR_PID IS_ADDED WITH_SUSPEND HASH_SEED WORK_DIR``.
 
-    ``IS_ADDED`` is 1 if the node has added the slot because attempts wait for other tasks. ``COUNTS_SLEEP`` is 0 if the
-    time that the machine sleeps does not count for leases. ``HASH_SEED`` is the value
-    of ``PYTHONHASHSEED`` on this node. The socket to raftd, the lock and the queue are the descriptors ``SOCKET_FD``,
-    ``LOCK_FD`` and ``QUEUE_FD``.
+    ``IS_ADDED`` is 1 if the node added the slot because attempts are blocked on other tasks. ``WITH_SUSPEND`` is 1 if
+    system suspend counts against leases. ``HASH_SEED`` is the node's ``PYTHONHASHSEED``. The slot also inherits
+    ``SOCKET_FD``, ``LOCK_FD`` and ``QUEUE_FD``.
     """
     serial, nice, supervisor, is_added, with_suspend, hash_seed, work = arguments
     if not int(with_suspend):
@@ -323,13 +316,13 @@ def main(arguments: list[str]) -> None:
     set_up_stdio()
     run_dir = make_run_dir(Path(work), int(supervisor), int(serial))
     os.chdir(run_dir)
-    # The supervisor has set this variable for the slot itself.
+    # The supervisor's value was meant only for the slot itself.
     del os.environ["PYTHONHASHSEED"]
     if hash_seed:
         os.environ["PYTHONHASHSEED"] = hash_seed
     channel = Channel(SOCKET_FD)
-    # Programs that a task starts must not inherit the supervisor's lock. They may live a moment longer than the slot,
-    # and the next supervisor can start only when the lock is free.
+    # Programs must not inherit the supervisor's lock. They can briefly outlive the slot, and would keep the next
+    # supervisor from starting.
     lock = ReservedFd(LOCK_FD)
     queue = QueueReader(QUEUE_FD)
     open_placeholders(SOCKET_FD, LOCK_FD, QUEUE_FD)

@@ -1,4 +1,4 @@
-"""Ends an interpreter as a Python program ends: it joins threads, runs exit handlers, and closes files."""
+"""Graceful interpreter shutdown: join threads, run atexit handlers and close files, like any Python program."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from raftd.slot import syscalls
 
 
 def exit_normally() -> None:
-    """End this process. The process that has asked for it kills it if this takes too long."""
+    """Finalize Python and exit. The requester kills this process if that exceeds the grace period."""
     signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
-    _flush_files()  # now, because a thread or a handler may never end
-    # Python clears the last module first, and destructors of the program's variables need the other modules.
+    _flush_files()  # flush first, in case a thread or handler hangs
+    # Modules are torn down in reverse order, and finalizers in `__main__` still need the others.
     sys.modules["__main__"] = sys.modules.pop("__main__")
-    # In a fork, SystemExit would pass through the functions of the slot.
+    # In a forked interpreter, SystemExit would unwind through the slot's stack frames.
     ctypes.pythonapi.Py_Exit(0)
 
 
 def final_cleanup() -> None:
-    """Flush what the exit handlers of tasks have written, and kill the processes that they have left."""
+    """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants."""
     _flush_files()
     denied: set[int] = set()
     while syscalls.own_children() and (
@@ -36,9 +36,9 @@ def final_cleanup() -> None:
 
 
 def _flush_files() -> None:
-    """Flush all files. Python itself flushes only those that it deletes, and not those in our caches, for example."""
+    """Flush every open file. Python flushes only those that it finalizes, which excludes any held by our caches."""
     for file in gc.get_objects():
         if issubclass(type(file), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
-            # Most errors say that the file is closed. No attempt is left that could report the others.
+            # Usually the file is just closed. Other errors have no attempt left to report them.
             with suppress(ValueError, OSError):
                 file.flush()

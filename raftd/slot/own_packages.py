@@ -1,12 +1,11 @@
-"""Lets raftd and a Python project use different versions of the same package in one interpreter.
+"""Import isolation, so that raftd and a Python project can use different versions of a package in one interpreter.
 
-The interpreter of a project runs the code of raftd, too. Both may need msgspec, for example, and the project may need
-an old version. So this module first imports what raftd needs, with the packages that raftd was installed with. Then it
-removes these packages from ``sys.modules``, so that the project imports its own. Modules of raftd that are imported
-later get the packages of raftd again.
+A project may pin an old msgspec, for example, while raftd's code in the same process needs its own. We import raftd's
+dependencies first, from the node's installation, then hide them from ``sys.modules`` so that the project imports its
+versions. They are swapped back in whenever a raftd module is imported later. The same applies to any submitter whose
+packages differ from the node's.
 
-This module must not import any of these packages itself. It also works for other programs whose packages are not those
-of raftd.
+This module must not import any of those dependencies itself.
 """
 
 from __future__ import annotations
@@ -36,24 +35,22 @@ def import_node_sdk() -> None:
 
 
 def import_first(name: str, path: Sequence[str], project_path: Sequence[str], keep_path: bool) -> ModuleType:
-    """Import a module of raftd, and then make the packages of this interpreter importable again.
+    """Import a raftd module with the node's packages, then restore this interpreter's search path.
 
-    Call this before anything else is imported from the project.
+    Call this before importing anything from the project.
 
     Args:
-        name: the module.
-        path: ``sys.path`` of raftd.
-        project_path: the directories with the project's own modules. If there are none, the caller must call
-            ``hide_node_packages`` later.
-        keep_path: whether ``path`` stays at the end of ``sys.path``.
+        path: raftd's ``sys.path``.
+        project_path: the project's source directories. If empty, the caller must call ``hide_node_packages`` later.
+        keep_path: whether to keep ``path`` as a fallback at the end of ``sys.path``.
     """
     original_path = sys.path[:]
-    # Packages must come from `path`, but the standard library from this interpreter, which may be another one.
+    # Take packages from `path`, but the standard library from this Python, which may not be the node's.
     sys.path[:] = [entry for entry in original_path if not entry.endswith("-packages")] + list(path)
     module = import_module(name)
     import_node_sdk()
-    import_module("raftd.tasks.pickles")  # it finds cloudpickle
-    import_module("raftd.tasks.cipher")  # it finds cryptography
+    import_module("raftd.tasks.pickles")  # binds cloudpickle
+    import_module("raftd.tasks.cipher")  # binds cryptography
     sys.path[:] = [*project_path, *original_path, *(path if keep_path else ())]
     if project_path:
         hide_node_packages()
@@ -61,9 +58,9 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
 
 
 def hide_node_packages() -> None:
-    """Let the next imports find packages in ``sys.path``, even if raftd has loaded the same packages from elsewhere.
+    """Hide the packages that raftd has loaded and that ``sys.path`` now resolves to a different location.
 
-    Call this at most once, after ``sys.path`` was changed to that of the user's program.
+    Call this at most once, after switching to the user's ``sys.path``.
     """
     loaded = {_package(module) for module in sys.modules}.difference(_RAFTD, sys.stdlib_module_names)
     shadowed = {package for package in loaded if _is_shadowed(package)}
@@ -82,7 +79,7 @@ def _is_shadowed(package: str) -> bool:
 
 
 class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
-    """Keeps packages of raftd out of ``sys.modules``, except while further modules of raftd are imported."""
+    """Keeps raftd's dependencies out of ``sys.modules``, except while a raftd module is being imported."""
 
     def __init__(self, packages: set[str]) -> None:
         self._packages = packages
@@ -90,7 +87,7 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
         self._is_importing = False
 
     def _pop_modules(self) -> dict[str, ModuleType]:
-        """Remove the packages from ``sys.modules``, and return their modules."""
+        """Remove the shadowed packages' modules from ``sys.modules`` and return them."""
         return {name: sys.modules.pop(name) for name in [*sys.modules] if _package(name) in self._packages}
 
     def find_spec(
@@ -104,8 +101,8 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
 
     @contextmanager
     def use_node_packages(self) -> Iterator[None]:
-        """Make imports find the packages of raftd instead of those of the project."""
-        if self._is_importing:  # a module of raftd imports another one
+        """Temporarily swap the project's packages for the node's."""
+        if self._is_importing:  # nested raftd import
             yield
             return
         project_modules = self._pop_modules()
@@ -120,7 +117,7 @@ class _Finder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB
 
 
 class _Loader(SourceFileLoader):
-    """Executes a module of raftd."""
+    """Executes a raftd module with the node's packages swapped in."""
 
     def __init__(self, fullname: str, path: str, finder: _Finder) -> None:
         super().__init__(fullname, path)

@@ -1,4 +1,4 @@
-"""Programs that run as attempts: a slot starts each one as a child process, and ends everything that it leaves."""
+"""Running an external program as an attempt, and cleaning up its process tree."""
 
 from __future__ import annotations
 
@@ -38,40 +38,35 @@ from raftd.slot.work_dirs import visible_files
 from raftd.tasks.context import TaskFailed
 
 _INTERRUPTED_WAIT_MS = 500
-"""How long to wait for the other processes of a stopped or interrupted program. They have got the signal, too."""
+"""How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""
 
 _NO_FILES = LogFiles({})
 
 
 class ProgramRunner:
-    """Runs the programs of a slot, one after the other.
-
-    Args:
-        link: the connection of the running attempt.
-        children: the child processes of the slot.
-    """
+    """Runs a slot's programs, one at a time."""
 
     def __init__(self, link: AttemptLink, children: ChildReaper) -> None:
         self._link = link
         self._children = children
         self._submitter_limits: object = None
-        """The limits that the submitter of the last program has sent."""
+        """The rlimits submitted with the previous program."""
         self._limits: Mapping[int, tuple[int, int]] = {}
-        """Those of them that this slot itself does not have."""
+        """The subset that differs from the slot's own rlimits."""
 
     def run(self, argv: Sequence[str], launch: Launch) -> EndReport:
-        """Run a program with copies of its input files, and store its output files.
+        """Stage the input files, run the program and store its output files.
 
-        A program with input or output files runs in a new directory of its own. In the directory from which the task
-        was submitted, it could overwrite the user's files, or return files that it has not written.
+        A program with input or output files runs in a private directory. In the submitter's directory, it could
+        overwrite the user's files or return files that it did not write.
 
         Raises:
-            BuildFailed: the packages of the program's Python project cannot be installed.
+            BuildFailed: the project's dependencies could not be installed.
         """
         request, context = launch.request, launch.context
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
-        if not context.files and not request.outputs:  # the names of these are in the encoding of the node
+        if not context.files and not request.outputs:  # staged file names use the node's encoding
             argv = list(map(launch.recode, argv))
         if not request.files and not request.outputs:
             directory = launch.directory()
@@ -100,7 +95,7 @@ class ProgramRunner:
         if report.outcome == "succeeded" and request.outputs:
             try:
                 context.files.add_matching(request.outputs, workdir)
-            except TaskFailed as error:  # a killed process may be the reason
+            except TaskFailed as error:  # possibly because a leftover process was killed
                 return EndReport(
                     request.token,
                     "failed",
@@ -112,19 +107,16 @@ class ProgramRunner:
         return report
 
     def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:
-        """Return the environment variables with which programs use the packages of a Python project.
-
-        If this node does not have the packages yet, install them first.
+        """Return the variables that activate a project's virtualenv, building it if necessary.
 
         Args:
-            launch: the attempt that needs the project.
             directory: a copy of the project.
-            until: the node keeps the packages at least until this stack is closed.
+            stack: pins the virtualenv against eviction until it is closed.
 
         Raises:
-            BuildFailed: the packages cannot be installed.
+            BuildFailed: the dependencies could not be installed.
         """
-        from raftd.slot import projects  # import this only here, because few tasks belong to a project
+        from raftd.slot import projects  # lazy: few tasks use a project
 
         uv = projects.find_uv(search_path(launch.env))
         if uv is None:
@@ -151,11 +143,11 @@ class ProgramRunner:
         variables: Mapping[str, str] = MappingProxyType({}),
         logs: LogFiles = _NO_FILES,
     ) -> EndReport:
-        """Run a program; its result is the last part of its stdout. No process of it is left afterwards.
+        """Run a program to completion and kill its leftover processes. The result is the tail of its stdout.
 
         Args:
-            variables: environment variables in addition to those of the attempt.
-            logs: the files that get its output.
+            variables: extra environment variables.
+            logs: output redirections.
         """
         request, children = launch.request, self._children
         limits = request.limits
@@ -176,29 +168,29 @@ class ProgramRunner:
                     process_group=0,
                     pass_fds=[pipe],
                     umask=-1 if launch.umask is None else launch.umask,
-                    preexec_fn=self._limits_setter(launch),  # noqa:PLW1509  # a slot has only one thread
+                    preexec_fn=self._limits_setter(launch),  # noqa:PLW1509  # slots are single-threaded
                 )
             except OSError as error:
                 if error.filename is None or error.errno == errno.E2BIG:
-                    raise  # the reason is not the file of the program
+                    raise  # not a problem with the executable
                 reason = describe_exec_error(error, argv, str(directory), path)
                 measured = Measured(exit_status=exec_error_status(error))
                 return EndReport(request.token, "failed", reason=shorten(reason), measured=measured)
             syscalls.kill_group_on_hangup(pipe, child.pid)
-            child.returncode = 0  # `children` reaps the process, so Popen must not wait for it
+            child.returncode = 0  # `children` reaps it, so Popen must not
             try:
                 usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
                 violation = self._wait_for(child.pid, usage, logs)
                 status = children.pop_status(child.pid)
-                if violation:  # the limit kills all processes, so do not name those that happen to die last
+                if violation:  # the whole tree is being killed, so do not report stragglers
                     children.kill_others()
                 is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
                 wait_ms = _INTERRUPTED_WAIT_MS if is_interrupted else request.leftover_wait_ms
-                if self._link.stopped:  # a shell ends at once, while its child may write a checkpoint
+                if self._link.stopped:  # a shell exits immediately, but its child may be checkpointing
                     wait_ms += request.grace_ms
                 violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
             finally:
-                killed = children.kill_others()  # before the pipe is closed, which would kill them unnamed
+                killed = children.kill_others()  # closing the pipe first would kill them unreported
         reason = violation or describe_status(status, limits)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
@@ -219,14 +211,12 @@ class ProgramRunner:
         return report
 
     def _limits_setter(self, launch: Launch) -> Callable[[], None] | None:
-        """Return the function that sets the resource limits of a program in the new process.
+        """Return a ``preexec_fn`` that sets the program's rlimits.
 
-        It is None if the program gets those of the slot. Then Python can start it without copying the slot's memory.
+        Return None if they match the slot's, so that ``subprocess`` can avoid copying the slot's address space.
         """
         submitted = None if launch.runtime is None else launch.runtime.limits
-        if (
-            submitted is not self._submitter_limits
-        ):  # most programs have the same submitter as the previous one
+        if submitted is not self._submitter_limits:  # consecutive programs usually share a submitter
             limits = launch.limits().items()
             self._limits = {rlimit: pair for rlimit, pair in limits if pair != resource.getrlimit(rlimit)}
             self._submitter_limits = submitted
@@ -237,12 +227,12 @@ class ProgramRunner:
         return partial(set_limits, rlimits) if rlimits else None
 
     def _wait_for(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
-        """Wait until a program has ended, and pass on stops. Return the error text if it has exceeded a limit."""
+        """Wait for a program to exit, forwarding signals. Return the error message if it exceeded a limit."""
         violation = ""
-        self._forward_signals(pid)  # a stop may have arrived together with the attempt
+        self._forward_signals(pid)  # a stop request may have arrived with the attempt
         while not self._children.has_exited(pid):
             if usage is not None and (violation := violation or usage.exceeded()):
-                # Repeat this until no process is left, because processes may fork.
+                # Repeat on every iteration, because the processes may still be forking.
                 self._signal_all(signal.SIGKILL)
             if logs.descriptors:
                 self._receive(0 if logs.copy() else COPY_INTERVAL_MS)
@@ -252,16 +242,16 @@ class ProgramRunner:
         return violation
 
     def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> str:
-        """Wait for the processes that an ended program has left, such as the gzip of ``tee >(gzip > all.gz)``.
+        """Wait for processes that outlive the program, such as the gzip in ``tee >(gzip > all.gz)``.
 
         Returns:
-            The error text if a stop, a signal or a limit has ended the wait. The attempt must not succeed then, because
-            these processes may not have written everything.
+            An error message if a stop request, signal or limit cut the wait short. The attempt must not succeed in that
+                case, because their output may be incomplete.
         """
         deadline_ms = syscalls.boottime_ms() + wait_ms
         while self._children.has_others() and syscalls.boottime_ms() < deadline_ms:
             self._receive(USAGE_CHECK_MS)
-            self._children.has_exited(pid)  # this reaps all children that have ended
+            self._children.has_exited(pid)  # reap zombies
             if self._link.take_stop() or self._link.take_signals():
                 return "interrupted after the program had ended"
             if usage is not None and (violation := usage.exceeded()):
@@ -269,13 +259,13 @@ class ProgramRunner:
         return ""
 
     def _receive(self, timeout_ms: int | None) -> None:
-        """Wait until raftd sends a request, a child ends, or the time is over."""
+        """Block until raftd sends a frame, a child exits or the timeout expires."""
         channel = self._link.channel
         if self._children.wait([channel.fileno()], timeout_ms) and not channel.receive():
-            self._children.exit()  # raftd has ended
+            self._children.exit()  # raftd has exited
 
     def _forward_signals(self, pid: int) -> None:
-        """Pass on signals to the process group of a program, as a terminal does, and stops to all processes."""
+        """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
         for signum in self._link.take_signals():
             syscalls.send_signal((-pid,), signal.Signals(signum))
         if self._link.take_stop():
@@ -289,7 +279,7 @@ class ProgramRunner:
 
 
 class BuildFailed(Exception):
-    """The packages of a project could not be installed. ``report`` says how uv has failed."""
+    """A project's dependencies could not be installed. ``report`` describes the failed uv run."""
 
     def __init__(self, report: EndReport) -> None:
         super().__init__(report.reason)
@@ -297,30 +287,29 @@ class BuildFailed(Exception):
 
 
 def _flag_new_files(report: EndReport, workdir: Path, existing: set[str]) -> EndReport:
-    """Add to the report whether a program has left new files in its directory, which is going to be deleted."""
+    """Record in the report whether the program created files that will be lost with its temporary directory."""
     if report.outcome == "succeeded" and not existing.issuperset(visible_files(workdir)):
         report.measured = replace(report.measured, files_deleted=True)
     return report
 
 
 def _describe_killed(names: Mapping[int, str]) -> str:
-    """Name killed processes in one line. Their arguments are left out, because they may contain passwords."""
+    """List killed processes on one line, omitting their arguments, which may contain passwords."""
     summary = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
     return summary and shorten(f"killed what the program had left running: {summary}")
 
 
 def search_path(env: Mapping[bytes, bytes]) -> str:
-    """Return where programs are looked for, if they get these environment variables."""
+    """Return the effective ``PATH`` of an environment."""
     return os.fsdecode(env.get(b"PATH", os.defpath.encode()))
 
 
 @contextmanager
 def hangup_pipe() -> Iterator[int]:
-    """Create a pipe for ``kernel.kill_group_on_hangup``.
+    """Yield the read end of a pipe for ``syscalls.kill_group_on_hangup``.
 
-    Only this slot has the write end, and the program has the read end. So the kernel kills the program and its process
-    group when this slot dies. This works even if raftd, the supervisor and the guard (the supervisor's parent) are
-    killed at the same time.
+    Only the slot holds the write end, so the kernel kills the program's process group when the slot dies. This works
+    even if raftd, the supervisor and its parent, the guard, are all killed simultaneously.
     """
     reader, writer = os.pipe()
     reader = syscalls.move_to_high_fd(reader)
@@ -332,13 +321,13 @@ def hangup_pipe() -> Iterator[int]:
 
 
 def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
-    """Return the payload as an open file.
+    """Open the payload for use as stdin.
 
-    A small payload is in the record of the task. It becomes a file and not a pipe, because a
-    pipe may not have room for it: the slot would have to write the rest while the task runs.
+    An inline payload goes into an anonymous file. It might not fit in a pipe buffer, and the slot would then have to
+    feed it while the task runs.
 
     Args:
-        payload_file: the file with the payload, if it is not in the record.
+        payload_file: the payload's blob file, if it is not inline.
     """
     if payload_file is not None:
         return payload_file.open("rb")
@@ -347,7 +336,7 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         file: IO[bytes] = os.fdopen(os.memfd_create("stdin"), "w+b")
     else:
-        from tempfile import mkstemp  # slow to import, and needed only on macOS
+        from tempfile import mkstemp  # lazy: slow, and needed only on macOS
 
         fd, path = mkstemp()
         os.unlink(path)
@@ -363,7 +352,7 @@ def usage_monitor(
     find_roots: Callable[[Mapping[int, int]], set[int]],
     reaped_ms: Callable[[], int] = lambda: 0,
 ) -> UsageMonitor | None:
-    """Return a ``UsageMonitor``; None if there is nothing to check, or on systems without /proc."""
+    """Return a ``UsageMonitor``, or None if there are no limits to enforce or no /proc."""
     if (
         not (requested_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes)
         or not syscalls.LINUX
@@ -373,7 +362,7 @@ def usage_monitor(
 
 
 def describe_spawn_error(error: Exception) -> str:
-    """Return why an attempt could not start a process, if the reason is not the file of the program."""
+    """Describe a failure to start a process that is unrelated to the executable itself."""
     if isinstance(error, OSError) and error.errno == errno.E2BIG:
         return "an argument or environment variable is too long for this system; use an input file instead"
     return describe_error(error)

@@ -1,15 +1,15 @@
-"""The Python environments of projects: built with uv from the lock file, once on each node, and kept for later tasks.
+"""A per-node cache of project virtualenvs, built with uv from the lock file.
 
-An environment never changes after it is built, and never refers to the copy of the project from which it was built.
-So *local packages*, which are directories of the project, are not installed: each task imports them from its own copy.
+An environment is immutable and never refers to the project copy that it was built from. *Local packages* (directories
+inside the project) are therefore not installed: each task imports them from its own copy.
 
-``<data>/environments`` contains for each environment, whose name is a digest of the files that list its packages:
+Environments live in ``<data>/environments``, keyed by a digest of the project's dependency manifests:
 
-- ``DIGEST``: the environment. It is complete if it contains the file ``complete``. ``local`` lists the local packages
-- ``DIGEST.lock``: a file that tasks lock while they use the environment
-- ``DIGEST.build``: a file that a task locks while it builds the environment
+- ``DIGEST``: the virtualenv. The file ``complete`` marks a finished build, and ``local`` lists the local packages.
+- ``DIGEST.lock``: a shared lock, held while a task uses the environment.
+- ``DIGEST.build``: an exclusive lock, held during the build.
 
-Slots import this module only for tasks that belong to a project.
+Slots import this module lazily.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from raftd.slot.work_dirs import remove_tree
 from raftd.tasks.context import TaskFailed
 
 MAX_ENVIRONMENTS = 10
-"""The number of environments that a node keeps. If there are more, it deletes the least recently used ones."""
+"""The cache size. The least recently used environments are evicted first."""
 
 _UV_ENV = {"UV_NO_WRAP": "1"}
-"""Keep each error of uv on one line: the last line is shown as the reason why the task has failed."""
+"""Keep uv's errors on one line, because the last line becomes the task's failure reason."""
 
 _SDK, _SDK_DIR = "raft-scheduler", Path(__file__).parents[2]
-"""A project that needs this package gets the node's. No index has it, and its wheel is on the submitter's machine."""
+"""Projects use the node's copy of this package. It is in no index, and its wheel is on the submitter's machine."""
 
 _SDK_REQUIREMENT = re.compile(rb"^[^#\n]*\braft[-_]scheduler\b", re.MULTILINE | re.IGNORECASE)
 
@@ -56,9 +56,9 @@ _MANIFESTS = (
 _FILE_REFERENCE = re.compile(
     r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)"
 )
-"""A line of requirements: the option that includes a file, if any, and what may be a path."""
+"""Parses a requirements line into an optional include flag and a possible path."""
 
-# A line with #! cannot name an interpreter whose path is long or has spaces.
+# Go through sh, because a shebang cannot hold a long path or one with spaces.
 _LAUNCHER = """#!/bin/sh
 '''exec' {python} "$0" "$@"
 ' '''
@@ -69,17 +69,14 @@ if __name__ == "__main__":
 """
 
 Run = Callable[[Sequence[str], dict[str, str]], None]
-"""Runs a program with these variables added to the task's environment. Raises an exception if the program fails."""
+"""Runs a command with extra environment variables, and raises if it fails."""
 
 
 def find_uv(path: str) -> str | None:
-    """Return the path of uv, or None.
+    """Locate the uv executable, or return None.
 
-    It may be installed beside the interpreter of this process, in a directory of the task's PATH, in one of the
-    node's PATH, or where its installer puts it. Over ssh and under systemd, that is not on the PATH.
-
-    Args:
-        path: the task's PATH.
+    Search next to this Python, on the task's PATH (``path``), on the node's PATH, and finally in the installer's
+    default directories, which are not on the PATH under ssh or systemd.
     """
     install_dirs = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))
     directories = os.path.dirname(sys.executable), path, *os.get_exec_path(), *install_dirs
@@ -88,22 +85,21 @@ def find_uv(path: str) -> str | None:
 
 @contextmanager
 def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[str, str]]:
-    """Yield the environment variables with which a program uses the packages of a project.
+    """Yield the variables that activate a project's virtualenv.
 
-    The packages are installed in a virtual environment. If this node does not have it yet, build it. Meanwhile, other
-    tasks that need the same one wait.
+    On a cache miss, one task builds the environment while the others that need it wait.
 
     Args:
-        cache: the directory of all virtual environments.
-        project: the directory with the files of the project.
-        uv: the path of uv.
-        run: runs uv. If it raises an exception, the environment is built again for the next task.
+        cache: the cache directory.
+        project: the project directory.
+        uv: the uv executable.
+        run: runs uv. If it raises, the next task rebuilds the environment.
     """
     digest = _digest(project)
     directory, complete = cache / digest, cache / digest / "complete"
     cache.mkdir(exist_ok=True)
     with open(f"{directory}.lock", "w") as lock:
-        # Keep this lock until the task has ended, so that no other task deletes the environment.
+        # Held until the task finishes, to prevent eviction.
         fcntl.flock(lock, fcntl.LOCK_SH)
         with open(f"{directory}.build", "w") as build_lock:
             fcntl.flock(build_lock, fcntl.LOCK_EX)
@@ -119,7 +115,7 @@ def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[
 
 
 def _inputs(project: Path) -> set[Path]:
-    """Return the files that determine the packages of a project: lists, the files that they name, and wheels."""
+    """Return the files that determine a project's dependencies: manifests, the files they reference, and wheels."""
     inputs = {
         Path(directory, name)
         for directory, _, names in os.walk(project)
@@ -127,7 +123,7 @@ def _inputs(project: Path) -> set[Path]:
         if name in _MANIFESTS or name.endswith(".whl")
     }
     manifests = [project / "requirements.txt"]
-    for file in filter(os.path.isfile, manifests):  # the loop appends to the list
+    for file in filter(os.path.isfile, manifests):  # the list grows during iteration
         data = file.read_bytes()
         text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
         for line in filter(None, map(_FILE_REFERENCE.match, re.sub(r"\\\r?\n", "", text).splitlines())):
@@ -139,7 +135,7 @@ def _inputs(project: Path) -> set[Path]:
 
 
 def _digest(project: Path) -> str:
-    """Return a digest of all that an environment is built from."""
+    """Return the cache key, which covers all build inputs."""
     digest = hashlib.sha256(os.fsencode(f"{sys.version} {_SDK_DIR}"))
     for file in sorted(_inputs(project)):
         digest.update(os.fsencode(f"\0{str(file).removeprefix(str(project))}\0"))
@@ -149,18 +145,18 @@ def _digest(project: Path) -> str:
 
 
 def _select_python(project: Path) -> dict[str, str]:
-    """Return the variables with which uv takes the Python of raftd, unless the project may need another one."""
+    """Return variables that steer uv to raftd's Python, unless the project may require a different one."""
     interpreter: str = getattr(sys, "_base_executable", sys.executable)
     env = {"PATH": os.pathsep.join((os.path.dirname(interpreter), os.environ.get("PATH", os.defpath)))}
     metadata = _read_toml(project, "uv.lock") or _read_toml(project, "pyproject.toml").get("project", {})
     minimum = re.fullmatch(r">= *3\.(\d+)", str(metadata.get("requires-python", ">=3.0")))
     if minimum and int(minimum[1]) <= sys.version_info.minor and not (project / ".python-version").exists():
-        env["UV_PYTHON"] = interpreter  # on the PATH, uv finds /usr/bin/python3 before /usr/bin/python3.12
+        env["UV_PYTHON"] = interpreter  # on PATH, uv prefers python3 to python3.12
     return env
 
 
 def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
-    """Install the packages that the project needs, and launchers for the scripts of its local packages."""
+    """Install the project's dependencies, and launchers for its local packages' scripts."""
     needs_sdk = any(
         _SDK_REQUIREMENT.search(file.read_bytes()) for file in _inputs(project) if file.suffix != ".whl"
     )
@@ -174,17 +170,17 @@ def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
         for name in ("raftd", "raftctl"):
             (packages / name).symlink_to(_SDK_DIR / name)
     python = shlex.quote(str(directory / "bin" / "python"))
-    for package in reversed(local):  # the project's own script replaces another one with its name
+    for package in reversed(local):  # the root project wins name conflicts
         metadata = _read_toml(project, f"{package}/pyproject.toml").get("project", {})
         for name, function in (metadata.get("gui-scripts", {}) | metadata.get("scripts", {})).items():
             launcher = directory / "bin" / os.path.basename(name)
-            launcher.unlink(missing_ok=True)  # it may be a link to a file outside of the environment
+            launcher.unlink(missing_ok=True)  # it may link to a file outside the environment
             launcher.write_text(_LAUNCHER.format(python=python, function=re.sub(r"\s|\[.*", "", function)))
             launcher.chmod(0o755)
 
 
 def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[str]:
-    """Install the packages of ``uv.lock``, except the local ones. Return the paths of these."""
+    """Install from ``uv.lock``, skipping local packages. Return their paths."""
     local = {
         package["name"]: relative
         for package in _read_toml(project, "uv.lock").get("package", ())
@@ -198,17 +194,17 @@ def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[s
 
 
 def _install_requirements(directory: Path, project: Path, uv: str, run: Run, needs_sdk: bool) -> list[str]:
-    """Install the packages of ``requirements.txt``, except the local ones. Return the paths of these."""
+    """Install from ``requirements.txt``, excluding local packages. Return their paths."""
     run((uv, "venv", "--quiet", str(directory)), _UV_ENV | _select_python(project))
     options, args = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
     if needs_sdk:
-        from importlib.metadata import requires  # not at the top, because it loads slowly
+        from importlib.metadata import requires  # lazy: slow to import
 
         override = directory / "override.txt"
         override.write_text(f"{_SDK}; sys_platform == 'never'")
-        args += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits a path at spaces
+        args += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits paths at spaces
     run((uv, "pip", "install", *options, *args), _UV_ENV)
-    # Only uv can tell which packages are local, and what they need. So remove them afterwards (PEP 610).
+    # Only uv can resolve local packages and their dependencies, so uninstall them afterwards (PEP 610).
     local = {
         origin.parent.name.partition("-")[0]: relative
         for origin in sorted(directory.glob("lib/*/site-packages/*/direct_url.json"))
@@ -220,7 +216,7 @@ def _install_requirements(directory: Path, project: Path, uv: str, run: Run, nee
 
 
 def _local_path(project: Path, path: str) -> str:
-    """Return a path relative to the project; empty if it is not a directory of the project."""
+    """Return ``path`` relative to the project, or "" if it is not a directory inside it."""
     root, target = project.resolve(), (project / path).resolve()
     return str(target.relative_to(root)) if target.is_relative_to(root) and target.is_dir() else ""
 
@@ -233,19 +229,19 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
 
 
 def _evict_lru(cache: Path) -> None:
-    """Delete the least recently used environments, except those that tasks are using."""
+    """Evict the least recently used environments, skipping any that are in use."""
     for complete in sorted(cache.glob("*/complete"), key=_used_at, reverse=True)[MAX_ENVIRONMENTS:]:
         with open(f"{complete.parent}.lock", "w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 continue
-            complete.unlink(missing_ok=True)  # first, so that no task uses an incomplete environment
+            complete.unlink(missing_ok=True)  # first, so that no task uses a partial environment
             remove_tree(complete.parent)
 
 
 def _used_at(complete: Path) -> float:
     try:
         return complete.stat().st_mtime
-    except FileNotFoundError:  # another slot has just deleted this environment
+    except FileNotFoundError:  # evicted concurrently by another slot
         return 0.0

@@ -1,11 +1,10 @@
-"""The limits of one attempt: their values, how they are enforced, and how an error names them.
+"""Per-attempt resource limits: definitions, enforcement and error messages.
 
-``UsageMonitor`` measures processes from their slot: the memory of all attempts, and everything else for programs and
-isolated kinds, which have processes of their own. Most Python tasks share an interpreter with others: ``ProcessLimits``
-limits its CPU time and its files during one attempt. raftd itself limits the output.
+``UsageMonitor`` polls from the slot. It enforces memory limits for all attempts, and CPU and process limits for
+programs and isolated kinds, which have their own process trees. Inside a shared interpreter, ``ProcessLimits`` caps CPU
+time and file size for the duration of one attempt. raftd enforces the output limit itself.
 
-The limits protect a node from mistakes, not from attacks: a task runs as raftd's user and can do everything that this
-user can do.
+These limits guard against accidents and are not a security boundary: a task has all the privileges of raftd's user.
 """
 
 from __future__ import annotations
@@ -31,26 +30,26 @@ _TICK_MS = 1000 // os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 USAGE_CHECK_MS = 200
-"""How often the slot checks what an attempt uses, if it has a limit."""
+"""The polling interval for attempts that have a limit."""
 
 _LIMIT_SHARE, _PEAK_SHARE = 0.2, 0.01
-"""At most this share of one CPU is spent to enforce a memory limit, and to find the peak below it. Counting the pages
-of a process takes about 30 ms for each GiB."""
+"""The CPU budgets, as fractions of a core, for enforcing a memory limit and for sampling the peak below it.
+
+Counting a process's pages costs about 30 ms per GiB.
+"""
 
 CPU_GRACE_S = 1
-"""After the CPU limit, a task gets an exception. If it continues for this much more CPU time, the kernel kills it."""
+"""The CPU time that a task may use after ``LimitExceeded`` before the kernel kills it."""
 
 
 class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The limits of one attempt; 0 means no limit. A node's settings have the same names, with ``task_`` before them.
-
-    Programs and isolated kinds of task have their own processes. Other attempts share an interpreter.
+    """An attempt's limits; 0 means unlimited. The node settings have the same names, prefixed with ``task_``.
 
     Attributes:
-        cpu_ms: how much CPU time the attempt may use.
-        memory_bytes: how much memory its processes may use together.
-        file_bytes: the size of each file that the attempt writes.
-        processes: how many processes run at once, for an attempt with its own processes.
+        cpu_ms: total CPU time.
+        memory_bytes: combined memory of all its processes.
+        file_bytes: size of any file that it writes.
+        processes: concurrent processes. Applies only to programs and isolated kinds, which share no interpreter.
     """
 
     cpu_ms: int = 0
@@ -62,23 +61,23 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self != NO_LIMITS
 
     def cpu_error(self) -> str:
-        """Return the error text for the CPU limit."""
+        """Return the error message for the CPU limit."""
         return limit_error(self.cpu_ms, "ms of CPU time", "task_cpu_ms")
 
     def memory_error(self) -> str:
-        """Return the error text for the memory limit."""
+        """Return the error message for the memory limit."""
         return limit_error(self.memory_bytes, "bytes of memory", "task_memory_bytes")
 
     def file_error(self) -> str:
-        """Return the error text for the file size limit."""
+        """Return the error message for the file size limit."""
         return limit_error(self.file_bytes, "bytes in one file", "task_file_bytes")
 
     def process_count_error(self) -> str:
-        """Return the error text for the process limit."""
+        """Return the error message for the process limit."""
         return limit_error(self.processes, "processes at once", "task_processes")
 
     def error_for_exception(self, error: BaseException) -> str:
-        """Return the error text of the limit that caused this exception, also indirectly; empty if none did."""
+        """Return the message for the limit behind this exception chain, or "" if there is none."""
         seen: set[int] = set()
         cause: BaseException | None = error
         while cause is not None and id(cause) not in seen:
@@ -89,7 +88,7 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ""
 
     def error_for_signal(self, signum: int) -> str:
-        """Return the error text of the limit that explains why this signal killed a process; empty if none does."""
+        """Return the message for the limit behind this fatal signal, or "" if there is none."""
         if self.cpu_ms and signum == signal.SIGXCPU:
             return self.cpu_error()
         if self.file_bytes and signum == signal.SIGXFSZ:
@@ -97,9 +96,9 @@ class ResourceLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ""
 
     def error_for_status(self, status: int) -> str:
-        """Return the error text of the limit that explains this wait status; empty if none does.
+        """Return the message for the limit behind this wait status, or "" if there is none.
 
-        A shell exits with status 128 + N if signal N has killed its program.
+        Shells report death by signal N as exit status 128 + N.
         """
         signum = status & 0x7F
         exit_status = status >> 8
@@ -112,12 +111,12 @@ NO_LIMITS = ResourceLimits()
 
 
 def limit_error(limit: int, unit: str, setting: str) -> str:
-    """Return the error text for an attempt that exceeded a limit."""
+    """Return the error message for an exceeded node limit."""
     return f"over this node's limit of {limit} {unit} ({setting})"
 
 
 def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
-    """Return the error text for an attempt that used more memory than its task has asked for."""
+    """Return the error message for an attempt that exceeded its memory request."""
     from raftd.scheduler.state.resources import MIB, format_memory, rounded_up  # slow to import
 
     used, requested = format_memory(used_bytes / MIB), format_memory(requested_bytes / MIB)
@@ -127,10 +126,7 @@ def memory_request_error(used_bytes: int, requested_bytes: int) -> str:
 
 
 def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> str:
-    """Describe a wait status, with the limit that explains it; return an empty string for success.
-
-    None means that the status is unknown.
-    """
+    """Describe a wait status (None if unknown) and any limit that explains it. Return "" for success."""
     if status is None:
         return "ended with an unknown status, because something else has reaped the process"
     code = os.waitstatus_to_exitcode(status)
@@ -148,12 +144,12 @@ def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> s
 
 
 def is_sigkill(status: int | None) -> bool:
-    """Return whether a wait status says that SIGKILL has ended the process, or the program that a shell ran."""
+    """Return whether the process, or the program that its shell ran, was killed by SIGKILL."""
     return shell_status(status) == 128 + signal.SIGKILL
 
 
 def shell_status(status: int | None) -> int | None:
-    """Return a wait status as a shell shows it: 128 + N if signal N has killed the program; None if it is unknown."""
+    """Convert a wait status to a shell-style exit status: 128 + N for signal N, or None if unknown."""
     if status is None:
         return None
     code = os.waitstatus_to_exitcode(status)
@@ -161,14 +157,13 @@ def shell_status(status: int | None) -> int | None:
 
 
 class ProcessLimits:
-    """Applies the limits of one attempt to the current process, and removes them after the attempt.
+    """Applies an attempt's limits to the current process temporarily.
 
-    It changes only soft resource limits, because hard limits can never be raised again. Programs that the attempt
-    starts inherit the limits; the kernel applies them to each program separately.
+    Only soft rlimits are changed, because lowering a hard limit is irreversible. Child processes inherit the limits,
+    and the kernel enforces them per process.
 
     Args:
-        limits: the limits of the attempt.
-        on_cpu: is called in the main thread when the CPU limit is reached; may raise.
+        on_cpu: called in the main thread when the CPU limit is reached. It may raise.
     """
 
     def __init__(self, limits: ResourceLimits, on_cpu: Callable[[int, FrameType | None], None]) -> None:
@@ -177,21 +172,21 @@ class ProcessLimits:
         self._saved: dict[int, tuple[int, int]] = {}
 
     def apply(self) -> None:
-        """Apply the limits."""
+        """Lower the rlimits and arm the CPU timer."""
         limits = self._limits
         if limits.file_bytes:
             self._lower(resource.RLIMIT_FSIZE, limits.file_bytes)
         if limits.cpu_ms:
             used = resource.getrusage(resource.RUSAGE_SELF)
             end_s = used.ru_utime + used.ru_stime + limits.cpu_ms / 1000
-            # The timer interrupts the task exactly when its CPU time is used up. A task that stays in native code, or
-            # that catches the exception, is killed by RLIMIT_CPU, which counts in whole seconds.
+            # The timer interrupts the task right at the limit. RLIMIT_CPU, with its one-second resolution, is the
+            # backstop for tasks that are stuck in native code or swallow the exception.
             self._lower(resource.RLIMIT_CPU, math.ceil(end_s) + CPU_GRACE_S)
             signal.signal(signal.SIGPROF, self._on_cpu)
             signal.setitimer(signal.ITIMER_PROF, limits.cpu_ms / 1000)
 
     def remove(self) -> None:
-        """Remove the limits."""
+        """Disarm the CPU timer and restore the rlimits."""
         if self._limits.cpu_ms:
             signal.setitimer(signal.ITIMER_PROF, 0)
             signal.signal(signal.SIGPROF, signal.SIG_IGN)
@@ -200,7 +195,7 @@ class ProcessLimits:
 
     @contextmanager
     def without_file_limit(self) -> Iterator[None]:
-        """Suspend the file size limit while the slot itself writes a file."""
+        """Suspend the file size limit for our own writes."""
         saved = self._saved.get(resource.RLIMIT_FSIZE)
         if saved is None:
             yield
@@ -224,24 +219,24 @@ class ProcessLimits:
 class _Process:
     parent: int
     alive: bool  # False for a zombie
-    cpu_ms: int  # includes ended children that the process has waited for
+    cpu_ms: int  # includes reaped children
     memory_bytes: int
 
 
 class UsageMonitor:
-    """Compares what the processes of an attempt use with its limits.
+    """Polls an attempt's process trees and checks their usage against its limits.
 
-    The kernel cannot limit the sum of a process tree for an ordinary user, so the slot checks it several times a
-    second. An interpreter has one monitor for all its attempts, because each may be too short for a check.
+    The kernel offers unprivileged users no aggregate limit for a process tree, so the slot polls several times per
+    second. An interpreter uses one monitor across attempts, since each may be shorter than the polling interval.
 
     Args:
-        limits: the limits of the node.
-        requested_bytes: the memory that the task has asked for, or 0.
-        find_roots: returns the first process of each tree that belongs to the attempt. It gets the process table.
-        reaped_ms: returns the CPU time of processes that have ended and that no process in these trees has reaped.
+        limits: the node's limits.
+        requested_bytes: the task's memory request, or 0.
+        find_roots: given the process table, returns the roots of the attempt's process trees.
+        reaped_ms: returns the CPU time of processes that were reaped outside those trees.
 
     Attributes:
-        peak_bytes: the most memory that a check has found.
+        peak_bytes: the highest memory usage sampled.
     """
 
     def __init__(
@@ -261,7 +256,7 @@ class UsageMonitor:
         self._due_s = self._peak_due_s = time.monotonic() + USAGE_CHECK_MS / 1000
 
     def exceeded(self) -> str:
-        """Return the error text of the limit that the processes exceed; empty if none, or if no check is due."""
+        """Return the error message for an exceeded limit, or "" if there is none or no check is due."""
         now_s, limits = time.monotonic(), self._limits
         if now_s < self._due_s:
             return ""
@@ -283,15 +278,15 @@ class UsageMonitor:
         return limits.cpu_error() if limits.cpu_ms and self._cpu_ms > limits.cpu_ms else ""
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:
-        """Return how much memory these processes use; 0 if that is within the limit and was not counted."""
+        """Return the tree's memory usage, or 0 if it is within the limit and no sample is due."""
         now_s, cpu_s = time.monotonic(), time.process_time()
-        # This sum is quick to get and never too low, but it counts a page once for each process that shares it.
+        # Total RSS is a cheap upper bound: it counts shared pages once per process.
         may_exceed = sum(proc.memory_bytes for proc in tree.values()) > self._max_bytes
         if not may_exceed and now_s < self._peak_due_s:
             return 0
         used_bytes = sum(map(_pss_bytes, tree))
         if used_bytes > self._max_bytes:
-            # If processes end during the count, the later ones have a larger share of pages that were counted already.
+            # Confirm first: if processes exit mid-scan, the survivors' shares grow and pages are counted twice.
             used_bytes = min(used_bytes, sum(map(_pss_bytes, tree)))
         cost_s = time.process_time() - cpu_s
         if may_exceed:
@@ -301,18 +296,18 @@ class UsageMonitor:
         return used_bytes
 
     def finish_call(self, pid: int) -> tuple[str, tuple[int, int]]:
-        """End the measurement of an attempt in the interpreter with this process id, and begin the next one.
+        """Close the accounting period for an attempt in interpreter ``pid``, and start the next.
 
         Returns:
-            What ``exceeded`` returns, and the peak memory and the CPU time of the attempt.
+            ``(result of exceeded(), (peak_bytes, cpu_ms))``.
         """
-        with suppress(OSError, KeyError):  # the interpreter has died, or a sandbox hides these files
+        with suppress(OSError, KeyError):  # the interpreter died, or a sandbox hides these files
             self._cpu_ms = max(self._cpu_ms, _parse(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
             sizes = _read_sizes(pid, "status")
             self.peak_bytes = max(self.peak_bytes, sizes[b"VmHWM"] - sizes[b"RssFile"])
             if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._max_bytes:
                 self._due_s = 0
-            Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # this resets VmHWM, the peak (proc(5))
+            Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # resets the peak, VmHWM (proc(5))
         violation = self.exceeded() if not self._due_s else ""
         usage = self.peak_bytes, max(0, self._cpu_ms - self._reported_ms)
         self.peak_bytes, self._reported_ms = 0, self._cpu_ms
@@ -320,33 +315,29 @@ class UsageMonitor:
 
 
 def _pss_bytes(pid: int) -> int:
-    """Return the memory of a process, with its share of the pages that it has in common with others (PSS).
+    """Return a process's proportional set size (PSS).
 
-    Mapped files do not count, because the kernel drops their pages when it needs the memory.
+    File-backed pages are excluded, because the kernel can reclaim them under memory pressure.
     """
     with suppress(OSError, KeyError):
         sizes = _read_sizes(pid, "smaps_rollup")
         return sizes[b"Pss"] - sizes.get(b"Pss_File", 0)
-    with suppress(OSError, KeyError):  # everybody may read this file, also if the process hides its pages
+    with suppress(OSError, KeyError):  # fall back to RSS, which is always world-readable
         sizes = _read_sizes(pid, "status")
         return sizes[b"VmRSS"] - sizes.get(b"RssFile", 0)
-    return 0  # it has ended
+    return 0  # the process has exited
 
 
 def _read_sizes(pid: int, name: str) -> dict[bytes, int]:
-    """Return the sizes in a file of ``/proc/PID``, in bytes."""
+    """Parse the size fields of ``/proc/PID/NAME``, in bytes."""
     matches = re.findall(rb"(?m)^(\w+):\s+(\d+) kB$", Path(f"/proc/{pid}/{name}").read_bytes())
     return {key: 1024 * int(kib) for key, kib in matches}
 
 
 def sleeping_trees_cpu_ms(roots: Iterable[int]) -> dict[int, int]:
-    """Return the CPU time of each process tree in which all threads wait.
+    """Return the CPU time of each process tree whose threads are all sleeping, by root pid.
 
-    A tree is left out if any of its threads runs, is ready to run, waits for a disk, or is stopped by a signal: such a
-    tree has not stalled.
-
-    Args:
-        roots: the first process of each tree.
+    A tree with a thread that is runnable, in disk wait or stopped by a signal is omitted, since it has not stalled.
     """
     table = _read_processes()
     parents = {pid: process.parent for pid, process in table.items()}
@@ -364,7 +355,7 @@ def _is_sleeping(pid: int) -> bool:
             with open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
                 if parse_stat(file.read(1024))[0] in (b"R", b"D", b"T", b"t"):
                     return False
-    except OSError:  # it has ended meanwhile, so it has not stalled
+    except OSError:  # it just exited, so it has not stalled
         return False
     return True
 

@@ -1,7 +1,7 @@
-"""Which shell runs a command line; why a program cannot be executed, and what to type to change that.
+"""Shell selection, and diagnostics for programs that fail to execute.
 
-The kernel only says that a file does not exist, that there is no permission, or that the format is unknown. Usually the
-file is a script that was written on another system.
+The kernel reports only ENOENT, EACCES or ENOEXEC. The usual cause is a script written on another system, so we inspect
+the file and suggest a fix.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ import shlex
 from collections.abc import Sequence
 
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
-"""A shell that reads a script needs neither ``#!`` nor permission to execute it, but the right line ends."""
+"""A script passed to one of these needs no shebang or execute permission, but still needs Unix line endings."""
 
 _USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
-"""The shells that can replace sh. With these options, they skip the user's files, which could change ``PATH``."""
+"""Shells that can stand in for sh, with the option that skips their rc files, which could change ``PATH``."""
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
 
 DOS2UNIX = r"perl -pi -e 's/^\xEF\xBB\xBF|\r$//g'"
-"""Removes a byte order mark and the line ends of Windows from a file, on Linux and macOS. Their ``sed`` differ."""
+"""Strips a BOM and CRLF line endings. It uses perl because ``sed`` differs between Linux and macOS."""
 
 _HEADER_BYTES = 256
-"""The kernel reads this many bytes of a file to find out how to execute it."""
+"""How much of a file the kernel reads to determine its executable format."""
 
 
 def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
-    """Replace ``sh`` in a command that ends with ``sh -c LINE``, if this node has the user's shell and it can do that.
+    """Substitute the user's shell in a trailing ``sh -c LINE``, if it is supported and installed on this node.
 
     Args:
-        shell: the path of the shell on the user's machine. On this machine, it may be in another directory.
-        path: the directories in which the system looks for programs.
+        shell: the shell's path on the user's machine. It may be elsewhere on this one.
+        path: the value of ``PATH``.
     """
     name = os.path.basename(shell)
     if name in _USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
@@ -41,13 +41,11 @@ def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
 
 
 def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, path: str) -> str:
-    """Return why the system has refused to start a program.
+    """Explain why a program could not be executed.
 
     Args:
-        error: the error of the system.
-        argv: the program and its arguments.
-        directory: the working directory of the program.
-        path: the value of ``PATH``: the directories in which the system looks for programs.
+        directory: the program's working directory.
+        path: the value of ``PATH``.
     """
     program = argv[0]
     if not os.path.isdir(directory):
@@ -66,15 +64,15 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
 
 
 def exec_error_status(error: OSError) -> int:
-    """Return the exit status that a shell has if the system refuses to start a program with this error."""
+    """Return the exit status that a shell reports for this exec error."""
     return 127 if isinstance(error, FileNotFoundError) else 126
 
 
 def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
-    """Return what is wrong with the file of a program, and what to type; an empty string if nothing is found.
+    """Describe a problem with the program's file and how to fix it, or return "" if none is apparent.
 
-    Call it also if a program has failed: some faults only show after the start. For example, the system starts ``env``
-    for a script with ``#!/usr/bin/env python3``. The arguments are those of ``describe_exec_error``.
+    Call this after a failed run too, since some problems surface only after exec: with ``#!/usr/bin/env python3``, the
+    kernel successfully starts ``env``. The arguments are as for ``describe_exec_error``.
     """
     via_shell = os.path.basename(argv[0]) in SHELLS and len(argv) > 1
     name = argv[1] if via_shell else argv[0]
@@ -85,7 +83,7 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
         with open(file, "rb") as stream:
             header = stream.read(_HEADER_BYTES)
     except PermissionError:
-        header = b"\0"  # the system can execute programs that it may not read, but not scripts
+        header = b"\0"  # assume a binary: only those can run without read permission
     quoted = shlex.quote(name if "/" in name or via_shell else file)
     problem = _diagnose_encoding(header, quoted)
     if not problem and not via_shell:
@@ -96,7 +94,7 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
 
 
 def _which(name: str, directory: str, path: str) -> str:
-    """Return the path of the file that the system executes for a name; an empty string if there is none."""
+    """Resolve a program name to its file, or return "" if there is none."""
     search_dirs = [""] if "/" in name else path.split(os.pathsep)
     files = (os.path.join(directory, entry, name) for entry in search_dirs)
     return next((file for file in files if os.path.exists(file)), "")
@@ -116,12 +114,12 @@ def _diagnose_encoding(header: bytes, quoted: str) -> str:
 
 
 def _diagnose_shebang(header: bytes, quoted: str, directory: str, path: str) -> str:
-    """Return what is wrong with the line that names the interpreter of a script."""
+    """Describe a problem with a script's shebang line, if any."""
     line = os.fsdecode(header.partition(b"\n")[0])
     args = line.removeprefix("#!").split()
     if not line.startswith("#!") or not args:
         if any((byte < 32 and byte not in b"\t\n\f\r") or byte == 127 for byte in header):
-            return ""  # a program, not a script
+            return ""  # a binary, not a script
         runner = "python" if quoted.rstrip("'").endswith(".py") else "sh"
         return f"does not begin with #! and an interpreter; to run it: raftctl run {runner} {quoted}"
     interpreter = args[0]

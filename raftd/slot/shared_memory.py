@@ -1,8 +1,7 @@
-"""Removes what a killed interpreter leaves in ``/dev/shm``, where it would use memory until the machine restarts.
+"""Cleanup of the ``/dev/shm`` files that a killed interpreter would otherwise leak until reboot.
 
-A file there does not say which process has created it. So the interpreter and its forks write a note into the
-interpreter's directory for each ``SharedMemory`` and each semaphore that they create with ``multiprocessing``. A note
-is an empty file. Only files with a note are ever removed.
+These files do not record their creator. The interpreter and its forks therefore create an empty marker file in the
+interpreter's directory for each ``multiprocessing`` semaphore and ``SharedMemory``. Only marked files are ever removed.
 """
 
 from __future__ import annotations
@@ -18,23 +17,17 @@ from typing import Any
 
 _SHM = "/dev/shm/"
 
-# The standard library has no types for these modules.
+# These modules have no type stubs.
 _multiprocessing: Any = import_module("_multiprocessing")
 _posixshmem: Any = import_module("_posixshmem")
 
 
 class SharedMemoryTracker:
-    """Writes the notes of this process from now on (Linux).
-
-    Args:
-        tmp_dir: the directory of the interpreter.
-    """
+    """Patches ``multiprocessing`` to create markers in the interpreter's ``tmp_dir`` (Linux only)."""
 
     def __init__(self, tmp_dir: Path) -> None:
         self._tmp_dir = tmp_dir
-        self._markers: dict[
-            Path, str
-        ] = {}  # by note: a path that leads to its file while this process uses it
+        self._markers: dict[Path, str] = {}  # marker -> a path that resolves to its file while in use
         real_shm_open, add = _posixshmem.shm_open, self._add
 
         def shm_open(path: str, flags: int, mode: int = 0o777) -> int:
@@ -45,9 +38,9 @@ class SharedMemoryTracker:
                 add(path.lstrip("/"), f"/proc/self/fd/{fd}")
             return fd
 
-        class SemLock(_multiprocessing.SemLock):  # type: ignore[misc]  # its base has no types
+        class SemLock(_multiprocessing.SemLock):  # type: ignore[misc]  # untyped base class
             def __init__(self, *_: object, **__: object) -> None:
-                if self.name:  # otherwise the semaphore has no file
+                if self.name:  # unnamed semaphores have no file
                     name = f"sem.{self.name.lstrip('/')}"
                     add(name, _SHM + name)
 
@@ -55,12 +48,12 @@ class SharedMemoryTracker:
 
     def _add(self, name: str, path: str) -> None:
         marker = self._tmp_dir / f"{_identify(path)}.{name}.shm"
-        with suppress(OSError):  # the disk is full; the task can go on, and its file is only not removed
+        with suppress(OSError):  # disk full: risk a leak rather than fail the task
             marker.touch()
             self._markers[marker] = path
 
     def untrack_closed(self) -> None:
-        """Remove the notes of files that this process has closed. A call may have returned their names."""
+        """Drop the markers of files that this process has closed, since a call may have returned their names."""
         for marker, path in list(self._markers.items()):
             if not marker.name.startswith(f"{_identify(path)}."):
                 del self._markers[marker]
@@ -68,16 +61,16 @@ class SharedMemoryTracker:
 
 
 def _send_to_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
-    """Hide shared memory from the resource tracker of ``multiprocessing``.
+    """Hide shared memory from the ``multiprocessing`` resource tracker.
 
-    When the interpreter dies, the tracker would also remove memory of the submitter that a function has only opened.
+    When the interpreter dies, the tracker would also unlink the submitter's segments that a call merely attached to.
     """
     if kind != "shared_memory":
         type(tracker)._send(tracker, command, name, kind)
 
 
 def _identify(path: str) -> str:
-    """Return an id of this file that is unique even across restarts of the machine; empty if the file is missing."""
+    """Return a file id that is unique across reboots, or "" if the file is missing."""
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}-{os.stat(path).st_ino}"
     except OSError:
@@ -85,13 +78,13 @@ def _identify(path: str) -> str:
 
 
 def remove_leaked(tmp_dirs: Iterable[Path]) -> None:
-    """Remove the files of interpreters that have ended with all their processes, unless another process uses them."""
+    """Remove the marked files that no process has mapped. The interpreters' process trees must be gone."""
     markers = [marker.stem.partition(".") for tmp_dir in tmp_dirs for marker in tmp_dir.glob("*.shm")]
     leaked = {_SHM + name for identity, _, name in markers if identity and identity == _identify(_SHM + name)}
     for process in Path("/proc").glob("[0-9]*") if leaked else ():
-        with suppress(OSError):  # the process has ended, or belongs to another user
+        with suppress(OSError):  # the process exited or belongs to another user
             text = os.fsdecode((process / "maps").read_bytes())
             leaked = {path for path in leaked if f" {path}\n" not in text}
     for path in leaked:
-        with suppress(OSError):  # another process has just removed it
+        with suppress(OSError):  # removed concurrently
             os.unlink(path)

@@ -1,8 +1,8 @@
-"""Protects stdin, stdout, stderr and the other descriptors of a slot's processes from what tasks do to them.
+"""Protection of the standard streams and the slot's own descriptors from task code.
 
-A task can close, replace or write to any descriptor of its interpreter. For example, libraries that turn a process into
-a daemon close all of them. So the interpreter's own descriptors have high numbers, and each is checked before it is
-used. This happens after each attempt, so it must be cheap.
+A task can close, replace or write to any descriptor in its interpreter; daemonizing libraries close all of them. We
+therefore move our descriptors to high numbers and verify them before use. That check runs after every attempt, so it
+must be cheap.
 """
 
 from __future__ import annotations
@@ -18,13 +18,10 @@ from raftd.slot import syscalls
 
 
 class ReservedFd:
-    """A descriptor that belongs to the slot, not to a task.
-
-    Args:
-        fd: the descriptor. It is moved to a high number.
+    """A descriptor that is moved to a high number, out of the way of tasks.
 
     Attributes:
-        fd: the new number.
+        fd: the new number. The original descriptor is closed.
     """
 
     def __init__(self, fd: int) -> None:
@@ -38,15 +35,14 @@ class ReservedFd:
 
 
 _stdio: dict[int, ReservedFd] = {}
-"""Copies of the descriptors 0, 1 and 2, from which ``restore_descriptor`` restores them."""
+"""Backups of descriptors 0, 1 and 2, for ``restore_descriptor``."""
 
 _placeholders: dict[int, object] = {}
-"""The descriptors that ``open_placeholders`` has opened: for each descriptor number, the identity of its file. If the
-number refers to another file now, or to none, a task has closed the descriptor."""
+"""The file identity of each placeholder descriptor. A mismatch means that a task has closed it."""
 
 
 def set_up_stdio() -> None:
-    """Write output line by line, escape characters that cannot be encoded, and save stdin, stdout and stderr."""
+    """Enable line buffering, escape unencodable characters and back up the standard descriptors."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True, errors="backslashreplace")
@@ -57,7 +53,7 @@ def set_up_stdio() -> None:
 
 @contextmanager
 def use_new_pipes() -> Iterator[list[int]]:
-    """Replace stdout and stderr, and their copies, by new pipes. Yield the read ends, and close them afterwards."""
+    """Redirect stdout, stderr and their backups to new pipes. Yield the read ends and close them on exit."""
     readers = []
     for fd in (1, 2):
         reader, writer = os.pipe()
@@ -71,12 +67,11 @@ def use_new_pipes() -> Iterator[list[int]]:
 
 
 def open_placeholders(*fds: int) -> None:
-    """Open /dev/null at these numbers, which must be free.
+    """Open /dev/null on the descriptors from which the slot has moved its sockets and lock.
 
-    The slot has moved its socket and its lock from these numbers to higher ones. A task that writes to the old numbers
-    now does no harm. If a task closes them, ``are_descriptors_intact`` sees it. Such a task has probably closed other
-    descriptors, too. Python objects that still use those would close them again later, when the next task may already
-    have opened files with the same numbers.
+    This makes stray writes to them harmless. They also serve as canaries for ``are_descriptors_intact``: a task that
+    closes them has probably closed others too, and the Python objects that own those would later close descriptors that
+    the next task has reused.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for fd in fds:
@@ -88,12 +83,12 @@ def open_placeholders(*fds: int) -> None:
 
 
 def task_fds() -> set[int]:
-    """Return the descriptors that a process needs to run tasks: stdin, stdout, stderr, their copies, and others."""
+    """Return the descriptors needed to run tasks: the standard streams, their backups and the placeholders."""
     return {0, 1, 2, *_placeholders, *(copy.fd for copy in _stdio.values())}
 
 
 def restore_descriptor(fd: int) -> None:
-    """Restore stdin, stdout or stderr from its copy; use /dev/null if a task has closed the copy, too."""
+    """Restore a standard descriptor from its backup, or from /dev/null if a task closed the backup too."""
     try:
         os.dup2(_stdio[fd].fd, fd)
         os.set_blocking(fd, True)  # Node.js, for example, leaves pipes non-blocking
@@ -107,11 +102,10 @@ def restore_descriptor(fd: int) -> None:
 
 
 def are_descriptors_intact() -> bool:
-    """Return whether all descriptors of the slot are intact, so that another task can run in this process.
+    """Return whether the slot's descriptors are intact, so that this process can run another task.
 
-    Check only one low and one high number, which takes 2 us. That is usually enough: a task that closes descriptors of
-    the slot usually closes all of them, for example with ``os.closerange(3, 1024)``. ``restore_stdio`` has already
-    restored the descriptors 0 to 2.
+    Only one low and one high descriptor are sampled, which takes 2 us. That usually suffices, because tasks tend to
+    close whole ranges, as in ``os.closerange(3, 1024)``. ``restore_stdio`` has already handled descriptors 0 to 2.
     """
     low = max(_placeholders, default=-1)
     return _stdio[2].intact and _identify_file(low) == _placeholders.get(low)
@@ -130,13 +124,12 @@ def restore_stdio() -> None:
     syscalls.flush_c_stdout()
     for name, fd in (("stdout", 1), ("stderr", 2)):
         stream = getattr(sys, f"__{name}__")
-        # The task may have replaced ``sys.stdout`` by an object that wraps the original stream. The next line makes
-        # Python delete that object, which can close the original stream. The flush below then fails, and the stream is
-        # opened again. So the order of the two lines matters.
+        # Order matters. If the task wrapped the stream, this assignment finalizes the wrapper, which may close the
+        # original. The flush below detects that, and we reopen the stream.
         setattr(sys, name, stream)
         try:
             stream.flush()
-        except ValueError:  # the stream is closed, or detached from its buffer
+        except ValueError:  # closed, or detached from its buffer
             raw = io.FileIO(fd, "w", closefd=False)
             stream = io.TextIOWrapper(
                 io.BufferedWriter(raw), "utf-8", "backslashreplace", line_buffering=True
@@ -145,16 +138,16 @@ def restore_stdio() -> None:
             setattr(sys, name, stream)
         except OSError:
             restore_descriptor(fd)
-            # The task had redirected this stream, for example to a full disk. Write the rest to the slot's own output.
+            # The task had redirected the stream, e.g. to a full disk. Flush the rest to the restored descriptor.
             stream.flush()
         restore_descriptor(fd)
     restore_descriptor(0)
 
 
 def has_unread_output() -> bool:
-    """Return whether stdout or stderr contain output that raftd has not read; True if that is unknown."""
+    """Return whether stdout or stderr may hold output that raftd has not read yet."""
     try:
         return not syscalls.LINUX or syscalls.unread_bytes(1) > 0 or syscalls.unread_bytes(2) > 0
     except OSError:
-        # The task has closed stdout or stderr and its backup copy, so ``restore_descriptor`` has opened /dev/null.
+        # The task closed a stream and its backup, so the descriptor now refers to /dev/null.
         return True

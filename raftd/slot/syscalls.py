@@ -1,10 +1,8 @@
-"""System calls that Python's library lacks, and the process table; for the supervisor and the slots.
+"""System call wrappers and process table helpers for the supervisor and the slots.
 
-Each function says what it does on systems that lack the feature. The supervisor loads this module, so it imports only
-what is cheap.
+Functions marked "Linux only" are no-ops elsewhere. The supervisor loads this module, so keep its imports cheap.
 
-To kill a process tree, callers read the process table and kill what they find until nothing is left, because processes
-can fork between the two steps.
+Killing a process tree races with fork, so callers repeatedly scan the process table and kill until nothing is left.
 """
 
 from __future__ import annotations
@@ -23,26 +21,23 @@ from functools import cache
 
 LINUX = sys.platform.startswith("linux")
 
-# What the supervisor and its slots agree on.
+# The contract between the supervisor and its slots.
 
 SLOT_MODULE = "raftd.slot.main"
 
 SLOT_NAME = "raftd-slot"
-"""The name of the process of each slot, as ps and top show it (``set_process_name``)."""
+"""A slot's process name in ps and top."""
 
 ADDED_SLOT_NAME = "raftd-slot-more"
-"""The name of a slot that a node has added because attempts wait for other tasks."""
+"""The process name of an added slot, which a node adds while attempts are blocked on other tasks."""
 
 SOCKET_FD = 3
 LOCK_FD = 4
 QUEUE_FD = 5
-"""The descriptors that a slot inherits.
-
-They are its socket to raftd, the supervisor's lock file, and the socket from which the slot takes new attempts.
-"""
+"""The descriptors that a slot inherits: its socket to raftd, the supervisor's lock file and the attempt queue."""
 
 HASH_SEED = "0"
-"""``PYTHONHASHSEED`` of all slots, so that functions on different slots and nodes compute the same hash of a text."""
+"""``PYTHONHASHSEED`` for all slots, so that string hashes agree across slots and nodes."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
@@ -53,67 +48,62 @@ _OOM_SCORE_INCREMENT = 500
 _OOM_SCORE_MAX = 1_000
 _HIGH_FD_END = 1_000
 _HIGH_FD_COUNT = 100
-"""``move_to_high_fd`` uses this many descriptor numbers: those just below ``_HIGH_FD_END``."""
+"""The size of the range below ``_HIGH_FD_END`` that ``move_to_high_fd`` uses."""
 _ARG_START_FIELD = 45
-"""Which field of ``parse_stat`` contains the address of the command line. The next field contains its end."""
+"""The index of ``arg_start``, the command line's address, in the result of ``parse_stat``. ``arg_end`` follows it."""
 
 _WITH_SUSPEND: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The clock that also runs while the machine sleeps: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
+"""The clock that advances during system suspend: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
 _WITHOUT_SUSPEND: int = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-"""The clock that stops while the machine sleeps: CLOCK_MONOTONIC on Linux, CLOCK_UPTIME_RAW on macOS."""
+"""The clock that pauses during system suspend: CLOCK_MONOTONIC on Linux, CLOCK_UPTIME_RAW on macOS."""
 
 
 class _Clock:
-    """The clock of this process."""
+    """The process-wide clock selection."""
 
     number = _WITH_SUSPEND
 
 
 def boottime_ms() -> int:
-    """Return the time since the machine started, in ms. All processes of a node get the same time.
+    """Return the time since boot, which is comparable across a node's processes.
 
-    It includes the time that the machine has slept, because other machines may have taken over the tasks of this one
-    meanwhile. ``exclude_suspend`` changes that.
+    It includes system suspend, during which this node's tasks may have been reassigned. See ``exclude_suspend``.
     """
     return time.clock_gettime_ns(_Clock.number) // 1_000_000
 
 
 def exclude_suspend() -> None:
-    """Let ``boottime_ms`` stop while the machine sleeps, because all nodes of the cluster run on this machine.
+    """Make ``boottime_ms`` pause during suspend, for clusters that run entirely on this machine.
 
-    Otherwise all running tasks would start again when a laptop wakes up.
+    Otherwise every running task would restart when a laptop wakes up.
     """
     _Clock.number = _WITHOUT_SUSPEND
 
 
 def includes_suspend() -> bool:
-    """Return whether ``boottime_ms`` includes the time that the machine has slept."""
+    """Return whether ``boottime_ms`` advances during system suspend."""
     return _Clock.number == _WITH_SUSPEND
 
 
 def die_with_parent(signum: signal.Signals) -> None:
-    """Have the kernel send this process a signal when its parent dies (Linux; elsewhere this does nothing).
+    """Set the parent-death signal (Linux only).
 
-    The setting survives exec, but a forked child does not inherit it. The parent may be dead already, so check
-    ``getppid`` afterwards.
+    The setting survives exec but not fork. The parent may already be dead, so check ``getppid`` afterwards.
     """
     _prctl(_PR_SET_PDEATHSIG, int(signum))
 
 
 def become_subreaper() -> None:
-    """Make this process the parent of every descendant whose own parent dies (Linux; elsewhere this does nothing).
-
-    So a daemon that has forked twice stays a descendant of this process and can be found.
-    """
+    """Adopt orphaned descendants, so that double-forked daemons stay in our process tree (Linux only)."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def move_to_high_fd(fd: int) -> int:
-    """Move a descriptor to a high number, because some tasks close or use low numbers that they have not opened.
+    """Move a descriptor to a high number, because some tasks close or use low ones that they did not open.
 
     Returns:
-        The new number. Programs that are started with exec do not inherit it.
+        The new descriptor, which is close-on-exec.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     top = _HIGH_FD_END if soft == resource.RLIM_INFINITY else min(soft, _HIGH_FD_END)
@@ -123,14 +113,14 @@ def move_to_high_fd(fd: int) -> int:
 
 
 def mark_process(mark: int) -> None:
-    """Set a mark that every descendant of this process inherits (Linux; elsewhere this does nothing).
+    """Tag this process and its future descendants for ``find_marked`` (Linux only).
 
-    The mark is the soft limit RLIMIT_RTTIME: the CPU time that a real-time process may use without a pause, in
-    microseconds. A mark of 2**62 or more is over 100,000 years, so it limits nothing. A process keeps the mark if it
-    starts with an empty environment, in a new session, or after a double fork. ``find_marked`` finds these processes.
+    The mark is stored in the soft RLIMIT_RTTIME, which caps a real-time process's uninterrupted CPU time in
+    microseconds. A value of 2**62 or more exceeds 100,000 years and is harmless. The mark survives a cleared
+    environment, a new session and a double fork.
 
     Raises:
-        ValueError: the hard limit RLIMIT_RTTIME of this process is lower than the mark.
+        ValueError: the mark exceeds the hard RLIMIT_RTTIME.
     """
     if LINUX:
         _, hard = resource.getrlimit(resource.RLIMIT_RTTIME)
@@ -138,7 +128,7 @@ def mark_process(mark: int) -> None:
 
 
 def set_process_title(name: str) -> None:
-    """Replace the name and command line of this process, as ps shows them (Linux)."""
+    """Overwrite the process name and command line that ps shows (Linux only)."""
     if not LINUX:
         return
     with open("/proc/self/stat", "rb") as file:
@@ -150,13 +140,13 @@ def set_process_title(name: str) -> None:
 
 
 def set_process_name(name: str) -> None:
-    """Set the short name of this process, at most 15 characters (Linux). Forked children inherit it."""
+    """Set the process name (comm), at most 15 characters, which forked children inherit (Linux only)."""
     if LINUX:
         _libc().prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
 def process_name(pid: int) -> str:
-    """Return the short name of a process, as top shows it; an empty string if the process is gone."""
+    """Return a process's name (comm), or "" if it is gone."""
     if not LINUX:
         return "a process"
     try:
@@ -167,7 +157,7 @@ def process_name(pid: int) -> str:
 
 
 def count_slots() -> int:
-    """Return how many slots all nodes on this machine have, of all clusters and users."""
+    """Count the slots on this machine, across all nodes, clusters and users."""
     if not LINUX:
         return _ps("command").count(f" {SLOT_MODULE} ")
     comm = f" ({SLOT_NAME}) ".encode()
@@ -175,14 +165,13 @@ def count_slots() -> int:
 
 
 def kill_group_on_hangup(pipe: int, group: int) -> None:
-    """Have the kernel kill a process group when the last write end of this pipe is closed (Linux).
+    """Have the kernel kill a process group when a pipe's last write end is closed (Linux only).
 
-    This works also if the process that held the write end was killed. At least one process of the group must keep the
-    read end open.
+    This works even if the writer is killed. At least one process in the group must keep the read end open.
 
     Args:
         pipe: the read end.
-        group: the id of the process group.
+        group: the process group id.
     """
     if LINUX:
         fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
@@ -191,21 +180,21 @@ def kill_group_on_hangup(pipe: int, group: int) -> None:
 
 
 def lower_priority(nice: int) -> None:
-    """Add ``nice`` to this process's niceness. On Linux, this has an effect only within the session.
+    """Add ``nice`` to this process's niceness.
 
-    ``lower_autogroup`` lowers the priority of the whole session.
+    On Linux this matters only within the session; ``lower_autogroup`` deprioritizes the session as a whole.
     """
     if nice:
         os.nice(nice)
 
 
 def lower_autogroup(nice: int) -> bool:
-    """Set the niceness of this session as a whole (its autogroup, see sched(7)).
+    """Set the niceness of this session's autogroup (sched(7)).
 
-    The kernel divides CPU time between sessions by this value, and not by the niceness of their processes.
+    The kernel divides CPU time between sessions by this value, regardless of per-process niceness.
 
     Returns:
-        False if the caller must retry later: the kernel lets ordinary users change one autogroup every 100 ms.
+        False if the caller should retry: unprivileged changes are rate-limited to one per 100 ms.
     """
     if not nice or not LINUX:
         return True
@@ -215,16 +204,15 @@ def lower_autogroup(nice: int) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        return True  # this kernel has no autogroups, or does not let this user change them
+        return True  # autogroups are unsupported, or permission was denied
     return True
 
 
 def raise_oom_score() -> None:
-    """Have the kernel kill this process, and what it starts, before raftd if memory runs out (Linux).
+    """Make the OOM killer prefer this process and its descendants to raftd (Linux only).
 
-    A process may raise its own score without privileges. The kernel first kills the process that uses the most memory.
-    The score is raised by 500 of 1000. The kernel then treats the process as if it used half of the machine's memory in
-    addition to its own. So the kernel kills many small tasks before one large raftd.
+    The OOM killer picks the largest process. Adding 500 out of 1000, which needs no privileges, counts as an extra half
+    of system memory, so even small tasks are killed before a large raftd.
     """
     if LINUX:
         with open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:
@@ -234,7 +222,7 @@ def raise_oom_score() -> None:
 
 
 def count_oom_kills() -> int:
-    """Return how many processes the kernel has killed for lack of memory since the machine started; 0 if unknown."""
+    """Return the number of OOM kills since boot, or 0 if unknown."""
     try:
         with open("/proc/vmstat", "rb") as file:
             _, key, rest = file.read().partition(b"\noom_kill ")
@@ -244,7 +232,7 @@ def count_oom_kills() -> int:
 
 
 def available_memory() -> float:
-    """Return which part of the machine's memory is available, from 0 to 1; 1 if that is unknown."""
+    """Return the fraction of system memory that is available, or 1 if unknown."""
     try:
         with open("/proc/meminfo", "rb") as file:
             lines = dict(line.split(b":", 1) for line in file)
@@ -255,13 +243,13 @@ def available_memory() -> float:
 
 
 def unread_bytes(pipe: int) -> int:
-    """Return how many bytes a pipe contains. On macOS, only the read end knows that; the write end returns 0."""
+    """Return the number of bytes buffered in a pipe. On macOS, the write end always reports 0."""
     return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
 def flush_c_stdout() -> None:
-    """Flush the C library's stdout, where output of native code can wait because stdout is a pipe."""
-    # Not fflush(NULL), which flushes all streams: it would block if a thread is reading from one of them.
+    """Flush libc's stdout, which buffers output from native code because it is a pipe."""
+    # fflush(NULL) would block while another thread is reading from any stream.
     _libc().fflush(_c_stdout())
 
 
@@ -284,14 +272,14 @@ def _prctl(option: int, value: int) -> None:
 
 
 ProcessTable = dict[int, int]
-"""Process id -> parent's process id, for every process except zombies."""
+"""Maps pid to parent pid for every process except zombies."""
 
 _MARK_LINE = b"Max realtime timeout"
-"""The line with the mark (see ``mark_process``) in ``/proc/PID/limits`` begins like this. The mark follows."""
+"""The label that precedes the mark (``mark_process``) in ``/proc/PID/limits``."""
 
 
 def process_table() -> ProcessTable:
-    """Return all processes that this user can see."""
+    """Return all processes visible to this user."""
     table: ProcessTable = {}
     for pid, stat in read_stats().items():
         fields = parse_stat(stat)
@@ -301,7 +289,7 @@ def process_table() -> ProcessTable:
 
 
 def read_stats() -> dict[int, bytes]:
-    """Return the content of ``/proc/PID/stat`` (proc(5)) for each process; nothing on systems without /proc (macOS)."""
+    """Read ``/proc/PID/stat`` (proc(5)) for every process. The result is empty without /proc (macOS)."""
     stats: dict[int, bytes] = {}
     try:
         names = os.listdir("/proc")
@@ -312,17 +300,17 @@ def read_stats() -> dict[int, bytes]:
             try:
                 with open(f"/proc/{name}/stat", "rb", buffering=0) as file:
                     stats[int(name)] = file.read(1024)
-            except OSError:  # it ended meanwhile
+            except OSError:  # it just exited
                 continue
     return stats
 
 
 ProcessId = tuple[int, int]
-"""A process id and the start time of its process. Unlike the id alone, this is never used again."""
+"""A pid and its start time, which together are safe against pid reuse."""
 
 
 def process_id(pid: int) -> ProcessId:
-    """Return the identity of a process. The start time is 0 if it has ended, or if there is no /proc."""
+    """Return a process's identity. The start time is 0 if it has exited or there is no /proc."""
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             fields = parse_stat(file.read(1024))
@@ -332,18 +320,18 @@ def process_id(pid: int) -> ProcessId:
 
 
 def is_running(process: ProcessId) -> bool:
-    """Return whether a process has not ended (Linux; elsewhere False)."""
+    """Return whether a process is still running. Always False without /proc."""
     return bool(process[1]) and process_id(process[0]) == process
 
 
 def parse_stat(stat: bytes) -> list[bytes]:
-    """Return the fields of ``/proc/PID/stat`` (proc(5)) from the third on, which is the state."""
-    # "pid (command) state ppid ...": the command may contain spaces and brackets, so look for the last bracket.
+    """Split ``/proc/PID/stat`` (proc(5)) into fields, starting with the third, the state."""
+    # In "pid (comm) state ppid ...", comm may itself contain spaces and parentheses.
     return stat[stat.rindex(b")") + 2 :].split()
 
 
 def is_alive(fields: list[bytes]) -> bool:
-    """Return whether a process still runs. If only its first thread has ended, its state looks like a zombie's."""
+    """Return whether a process is alive. One whose main thread has exited shows as a zombie but has other threads."""
     return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
 
 
@@ -358,20 +346,20 @@ def _table_from_ps() -> ProcessTable:
 
 
 def _ps(*columns: str) -> str:
-    """Return these columns of ps for all processes, without a header."""
-    import subprocess  # not at the top: the supervisor loads this module, and needs this only on macOS
+    """Run ps for all processes with these columns and no header."""
+    import subprocess  # lazy: the supervisor needs it only on macOS
 
     options = ",".join(f"{column}=" for column in columns)
     return subprocess.run(["ps", "-A", "-o", options], capture_output=True, text=True, check=True).stdout
 
 
 def descendants(roots: Iterable[int], table: Mapping[int, int]) -> set[int]:
-    """Return all descendants of these processes, without the processes themselves."""
+    """Return all descendants of ``roots``, excluding the roots themselves."""
     return set(descendants_in_order(roots, table))
 
 
 def descendants_in_order(roots: Iterable[int], table: Mapping[int, int]) -> list[int]:
-    """Return the same processes as ``descendants``, each after its parent."""
+    """Like ``descendants``, but ordered with parents before their children."""
     children: dict[int, list[int]] = {}
     for pid, parent in table.items():
         children.setdefault(parent, []).append(pid)
@@ -390,14 +378,14 @@ def children(parent: int, table: Mapping[int, int]) -> set[int]:
 
 
 def own_children() -> set[int]:
-    """Return the children of this process, which must have only one thread. Ended ones that nothing has reaped count.
+    """Return the children of this single-threaded process, including zombies.
 
-    This is much faster than reading the process table.
+    This is much faster than scanning the process table.
     """
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
-        return set()  # the usual case after a program has ended
+        return set()  # the common case after a program exits
     pid = os.getpid()
     try:
         with open(f"/proc/{pid}/task/{pid}/children", "rb", buffering=0) as file:
@@ -407,13 +395,13 @@ def own_children() -> set[int]:
 
 
 def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:
-    """Send a signal to each process; ignore those that have ended.
+    """Signal each process, ignoring those that have exited.
 
-    In theory a process id could be reused after the process table was read and before this call. The kernel assigns ids
-    in sequence, so all other ids would have to be used first, within microseconds.
+    Pid reuse since the process table was read is only a theoretical risk: pids are allocated sequentially, so they
+    would have to wrap around within microseconds.
 
     Returns:
-        The processes that this user may not signal, because they now run as another user, like sudo.
+        The pids for which permission was denied, such as commands running under sudo.
     """
     denied: set[int] = set()
     for pid in pids:
@@ -427,22 +415,22 @@ def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:
 
 
 def kill_descendants() -> None:
-    """Kill all descendants of this process, and repeat that until none is left.
+    """Kill this process's descendants until none remain.
 
-    This process must have called ``become_subreaper``, so that daemons are among its descendants. If a process of
-    another user cannot be killed, return at once, because waiting for it could take forever.
+    Daemons are included only after ``become_subreaper``. Return early if permission is denied for a process, since
+    waiting for it could block forever.
     """
-    with suppress(ChildProcessError):  # a process without children has no descendants
+    with suppress(ChildProcessError):  # no children, hence no descendants
         while not send_signal(descendants((os.getpid(),), process_table()), signal.SIGKILL):
             os.waitpid(-1, 0)
 
 
 EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
-"""Asks an idle interpreter to exit. Senders repeat it, because Python misses a signal just before a system call."""
+"""Tells an idle interpreter to exit. Senders repeat it, because Python can miss a signal just before a system call."""
 
 
 def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
-    """Ask idle interpreters to exit, and wait for their end. Kill those that need longer than ``grace_ms``."""
+    """Shut down idle interpreters and wait for them, killing any that exceed ``grace_ms``."""
     deadline_ms = boottime_ms() + grace_ms
     while boottime_ms() < deadline_ms and (pids := [proc[0] for proc in processes if is_running(proc)]):
         send_signal(pids, EXIT_SIGNAL)
@@ -452,41 +440,41 @@ def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
 
 
 def _kill_tree(process: ProcessId) -> None:
-    """Kill a process that adopts orphans and all its descendants, and wait until they have released what they had.
+    """Kill a subreaper's process tree and wait until its resources are released.
 
-    The process itself ends last. So other callers who see that it has ended need not wait for the descendants.
+    The root dies last, so a concurrent caller that finds it dead knows that the whole tree is gone.
     """
     pid = process[0]
     denied: set[int] = set()
     while is_running(process) and pid not in denied:
-        send_signal((pid,), signal.SIGSTOP)  # otherwise a pool of processes would replace its killed workers
+        send_signal((pid,), signal.SIGSTOP)  # keep a process pool from respawning its workers
         pids = descendants((pid,), process_table()) - denied
         denied |= send_signal(pids or (pid,), signal.SIGKILL)
         time.sleep(EXIT_POLL_S)
 
 
 def find_marked(mark: int) -> set[int]:
-    """Return the processes that have this mark (see ``mark_process``); none if there is no /proc."""
+    """Return the processes tagged by ``mark_process``. The result is empty without /proc."""
     return {pid for pid in process_table() if _has_mark(pid, mark)}
 
 
 def kill_marked(mark: int, spared: Iterable[int]) -> set[int]:
     """Send SIGKILL to all processes with this mark, except those in ``spared``.
 
-    This is safe if a process id is reused meanwhile: the mark is checked again after ``pidfd_open``.
+    This is safe against pid reuse, because the mark is rechecked after ``pidfd_open``.
 
     Returns:
-        The processes that were found, without those that this user may not signal.
+        The matching pids, excluding those for which permission was denied.
     """
     pids = find_marked(mark).difference(spared)
     return pids - {pid for pid in pids if not _kill_if_marked(pid, mark)}
 
 
 def _kill_if_marked(pid: int, mark: int) -> bool:
-    """Kill a process if it has the mark; return False if this user may not signal it."""
+    """Kill a process if it has the mark. Return False if permission is denied."""
     try:
         pidfd = os.pidfd_open(pid)
-    except OSError:  # it has ended, or a sandbox does not allow pidfd_open
+    except OSError:  # it has exited, or a sandbox forbids pidfd_open
         return not (_has_mark(pid, mark) and send_signal((pid,), signal.SIGKILL))
     try:
         if _has_mark(pid, mark):
@@ -504,7 +492,7 @@ def _has_mark(pid: int, mark: int) -> bool:
     try:
         with open(f"/proc/{pid}/limits", "rb", buffering=0) as file:
             limits = file.read(4096)
-    except OSError:  # it has ended
+    except OSError:  # it has exited
         return False
     start = limits.find(_MARK_LINE)
     return start >= 0 and limits[start + len(_MARK_LINE) :].split(None, 1)[0] == str(mark).encode()

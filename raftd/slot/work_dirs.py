@@ -1,14 +1,13 @@
-"""The directories of slots and attempts: what they contain, and when it is removed.
+"""Layout and cleanup of slot and attempt directories.
 
-``<data>/work`` has one directory for each slot process. It contains:
+``<data>/work`` has one directory per slot process, containing:
 
-- ``TOKEN``: the working directory of a program. If the program leaves it empty, the next one uses it, too
-- ``TOKEN.result``: a result on its way to the result store
-- ``python-N``: the directory of an interpreter, with the working directories of its attempts (``TOKEN``), bytes on
-  their way to the blob store (``TOKEN.blob``), and the report of the last attempt, if the task has closed all sockets
-  (``ended``). ``*.shm`` are the notes of ``shared_memory``
+- ``TOKEN``: a program's working directory, reused by the next program if left empty.
+- ``TOKEN.result``: a result staged for the result store.
+- ``python-N``: an interpreter's directory. It holds working directories (``TOKEN``), staged blobs (``TOKEN.blob``),
+  ``shared_memory`` markers (``*.shm``) and, if the task closed all sockets, the last report (``ended``).
 
-A slot removes these itself. raftd does it for a slot that was killed.
+A slot cleans up after itself; raftd does so if the slot is killed.
 """
 
 from __future__ import annotations
@@ -21,22 +20,22 @@ from raftd.slot import shared_memory
 
 
 def make_run_dir(work: Path, supervisor_pid: int, serial: int) -> Path:
-    """Create the directory of a slot process. Its name has a random part, because containers reuse process ids."""
+    """Create a slot's directory. The name has a random suffix because containers reuse pids."""
     run_dir = work / f"{supervisor_pid}-{serial}-{os.urandom(4).hex()}"
     run_dir.mkdir(0o700, parents=True)
     return run_dir
 
 
 def visible_files(directory: Path) -> Iterator[str]:
-    """Yield the paths of the files below a directory, except hidden ones and Python's caches."""
+    """Yield file paths recursively, skipping hidden entries and ``__pycache__``."""
     for parent, directories, files in os.walk(directory):
         directories[:] = [name for name in directories if not name.startswith((".", "__pycache__"))]
         yield from (os.path.join(parent, name) for name in files if not name.startswith("."))
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a directory with its read-only parts, such as Go's module cache. Files of other users may stay."""
-    import shutil  # slow to import, and few attempts need it
+    """Remove a tree, including read-only parts such as Go's module cache. Other users' files may remain."""
+    import shutil  # lazy: slow to import, and rarely needed
 
     shutil.rmtree(path, ignore_errors=True)
     if path.is_symlink():
@@ -44,7 +43,7 @@ def remove_tree(path: Path) -> None:
     elif path.exists():
         _make_writable(str(path))
         for parent, names, _ in os.walk(path):
-            for name in names:  # change them now, because os.walk reads them after this loop
+            for name in names:  # before os.walk descends into them
                 _make_writable(os.path.join(parent, name))
         shutil.rmtree(path, ignore_errors=True)
 
@@ -54,25 +53,24 @@ def _make_writable(directory: str) -> None:
         return
     try:
         os.chmod(directory, 0o700)
-    except OSError:  # the directory belongs to another user and cannot be changed
+    except OSError:  # owned by another user
         return
 
 
 def remove_trees(paths: Iterable[Path]) -> None:
-    """Remove the directories of slot processes that have ended."""
+    """Remove the directories and leaked shared memory of slots that have exited."""
     for path in paths:
         shared_memory.remove_leaked(path.glob("python-*"))
         remove_tree(path)
 
 
 def remove_slot_files(run_dir: Path, token: str) -> None:
-    """Remove the files of a slot process that has died, and of its last attempt.
+    """Clean up after a dead slot and its last attempt.
 
-    Results of earlier attempts may not be stored yet. They stay, and so does the directory.
+    Results from earlier attempts may not be stored yet, so they are kept, along with the directory.
 
     Args:
-        run_dir: the directory of the slot process.
-        token: the attempt that died with it; empty if there was none.
+        token: the attempt that died with the slot, if any.
     """
     try:
         shared_memory.remove_leaked(run_dir.glob("python-*"))
@@ -85,7 +83,7 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
         if not any(run_dir.iterdir()):
             run_dir.rmdir()
     except OSError as error:
-        import logging  # not at the top: slots load this module, and never use logging
+        import logging  # lazy: slots load this module but never log
 
         logging.getLogger(__name__).warning(
             "failed to remove %s, will retry at the next startup: %s", run_dir, error
@@ -93,15 +91,15 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
 
 
 class WorkDir:
-    """The working directory of the running attempt.
+    """The running attempt's working directory.
 
-    An attempt that leaves it empty passes it on to the next one: for a short task, creating and removing a directory
-    takes several times as long as everything else.
+    An untouched directory is reused, because creating and removing one costs several times as much as the rest of a
+    short task.
 
     Args:
-        parent: the directory in which working directories are created.
-        made: an existing directory for the first attempt; None: create one.
-        keep: whether later attempts use ``existing``, too, and see what earlier ones have changed in it.
+        parent: where working directories are created.
+        existing: a directory for the first attempt, or None to create one.
+        keep: whether later attempts also use ``existing``, including any changes made to it.
     """
 
     def __init__(self, parent: Path, existing: Path | None = None, *, keep: bool = False) -> None:
@@ -112,16 +110,16 @@ class WorkDir:
         self._used = existing is not None
 
     def use(self, name: str) -> Path:
-        """Return the directory. If there is none yet, create one with this name."""
+        """Return the directory, creating it as ``name`` on first use."""
         if self._path is None:
             path = self._parent / name
-            path.mkdir(0o700, exist_ok=True)  # several threads of a task may get here
+            path.mkdir(0o700, exist_ok=True)  # a task's threads may race here
             self._path, self._fingerprint = path, _fingerprint(path)
         self._used = True
         return self._path
 
     def clean(self) -> None:
-        """Remove the directory if the attempt has changed it."""
+        """Remove the directory if the attempt modified it."""
         if self._path is not None and self._used and not self._keep:
             self._used = False
             if not self._is_unchanged(self._path):

@@ -1,7 +1,8 @@
-"""The kinds of tasks, and all that the code of a task can use.
+"""Task kinds and the API available to task code.
 
-Other packages and stored pickles name these modules, so they must not move. How the process of a task is started and
-ended does not belong here but in ``raftd.slot``.
+Third-party packages and stored pickles refer to these modules, and slots import them lazily across an upgrade. The
+modules and the names they share are therefore frozen (docs/internals/formats.md). Process management belongs in
+``raftd.slot``.
 
 Read ``builtin`` first, then ``context``. docs/writing-tasks.md shows how to add a kind.
 """

@@ -1,16 +1,14 @@
-"""The built-in task kinds: noop, sleep, shell, render-tile, python.
+"""The built-in task kinds: noop, sleep, shell, render-tile and python.
 
-Importing this module must be cheap, because servers do it to check submissions. Mitsuba is imported when the first tile
-is rendered, and cloudpickle when the first function is called.
+Servers import this module to validate submissions, so Mitsuba and cloudpickle are imported lazily.
 
-The kind ``python`` calls a function that the submitter pickled with cloudpickle. Unpickling executes code of the
-submitter, so it only happens in slots of nodes that allow this kind, and in the SDK for results. ``raftd`` itself never
-unpickles.
+The ``python`` kind calls a function serialized with cloudpickle. Unpickling runs arbitrary code, so it happens only in
+slots on nodes that allow this kind, and in the SDK for results. The ``raftd`` process itself never unpickles.
 
 - Arguments: the submitter's Python version (``3.11``).
 - Payload: the pickled tuple ``(function, args, kwargs)`` (``raftd.tasks.pickles``).
-- Result: the pickled value; for a failed attempt the pickled tuple ``(exception, traceback as text)``. Both can
-  contain warnings (``raftd.tasks.call_warnings``).
+- Result: the pickled return value, or ``(exception, formatted traceback)`` on failure. Either can carry warnings
+  (``raftd.tasks.call_warnings``).
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ MAX_PROGRAM_NAME = 4096
 PROGRESS_INTERVAL_S = 0.5
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
-"""The version without the patch number, such as 3.11. Pickled functions only work in the same minor version."""
+"""For example 3.11. Pickled functions are portable only within a minor version."""
 
 _OWN_MODULE = re.compile(r"'raft(d|ctl)\.")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
 
 RENDER_STALL_TIMEOUT_MS = 5 * 60 * 1000
-"""If a renderer uses no CPU time for this long, it hangs, and its attempt is stopped."""
+"""A renderer that uses no CPU for this long is considered hung, and its attempt is stopped."""
 
 
 def _check_noop(args: Sequence[str]) -> None:
@@ -87,7 +85,7 @@ def _parse_seconds(args: Sequence[str]) -> float:
         seconds = float(args[0])
     except ValueError:
         seconds = math.nan
-    if not 0 <= seconds <= MAX_SLEEP_S:  # this also refuses nan
+    if not 0 <= seconds <= MAX_SLEEP_S:  # also rejects NaN
         excerpt = args[0] if len(args[0]) <= 80 else args[0][:77] + "..."
         raise InvalidArguments(f"sleep {excerpt!r}: give a number of seconds from 0 to {MAX_SLEEP_S:.0f}")
     return seconds
@@ -141,7 +139,7 @@ def shell(ctx: TaskContext, args: Args) -> None:
     raise InvalidArguments("a shell task must run as a separate program, not inside a slot")
 
 
-# Do not allow environment variables: Mitsuba loads the library that DRJIT_LIBLLVM_PATH names, which could run any code.
+# env=False: Mitsuba loads the library named by DRJIT_LIBLLVM_PATH, which would allow arbitrary code execution.
 @task(
     "render-tile",
     check=frame.check,
@@ -168,11 +166,11 @@ def render_tile(ctx: TaskContext, args: Args) -> bytes:
 
 
 class RemoteError(Exception):
-    """Stands for an exception of a task that cannot be pickled.
+    """A stand-in for a task exception that cannot be pickled.
 
     Args:
-        name: type of the original exception, with its module.
-        text: message of the original exception.
+        name: the original exception's qualified type name.
+        text: its message.
     """
 
     def __init__(self, name: str, text: str) -> None:
@@ -185,7 +183,7 @@ class RemoteError(Exception):
 
 
 def _check_python(args: Sequence[str]) -> None:
-    """Raise ``InvalidArguments`` unless the only argument is a version of Python."""
+    """Raise ``InvalidArguments`` unless the only argument is a Python version."""
     if args and args[0].endswith(".py"):
         raise InvalidArguments(
             "tasks of the kind python call functions of a program; scripts run with the kind shell",
@@ -215,12 +213,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     """
     pid = os.getpid()
     _check_python(args)
-    if args[0] != PYTHON_VERSION:  # the label python of this node is wrong
+    if args[0] != PYTHON_VERSION:  # this node's `python` label is wrong
         raise InvalidArguments(
             f"the function was pickled by Python {args[0]}, and this node runs Python {PYTHON_VERSION}",
             try_=f"submit it from Python {PYTHON_VERSION}",
         )
-    # Not at the top: servers import this module to check submissions.
+    # Lazy: servers import this module to validate submissions.
     from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
 
@@ -231,15 +229,15 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         return call_warnings.add_to(dump_result(function(*positional, **keywords)))
     except (NotStarted, TaskCancelled, LimitExceeded):
         raise
-    except BaseException as error:  # also SystemExit, because the submitter waits for a result
+    except BaseException as error:  # including SystemExit: the submitter is waiting for a result
         if os.getpid() != pid:
-            raise  # this is a child process that the function has forked; only the original process reports a result
+            raise  # in a forked child; only the parent reports a result
         if (
             function is None
             and isinstance(error, ImportError | AttributeError)
             and _OWN_MODULE.search(str(error))
         ):
-            # The pickled call refers to something in raftd or raftctl that only a newer version has.
+            # The pickle refers to a name from a newer raftd or raftctl.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
         pickled, text = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
@@ -250,12 +248,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
 
 def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str]:
-    """Print the traceback of a function that has failed. Return the pickled exception with `hint`, and the text."""
-    # Start the traceback at the submitted function, not at its caller.
+    """Print a failed call's traceback. Return the pickled exception, including `hint`, and the traceback text."""
+    # Start the traceback at the submitted function.
     trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
     text = "".join(traceback.format_exception(type(error), error, trace))
     pickled = call_warnings.add_to(_pickle_error(error, text + hint))
-    _write_stderr(text)  # last, so that the node can tell it from what the function has printed
+    _write_stderr(text)  # last, so that the node can separate it from the function's output
     return pickled, text
 
 
@@ -272,13 +270,13 @@ def _pickle_error(error: BaseException, text: str) -> bytes:
         # Some exceptions can be pickled but not unpickled.
         if isinstance(load(data)[0], BaseException):
             return data
-    except Exception as cause:  # a class can define its own pickling, which may raise anything
+    except Exception as cause:  # custom pickling code can raise anything
         _write_stderr(f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n")
     return dump_result((RemoteError(name, str(error)), text))
 
 
 def _write_stderr(text: str) -> None:
-    # The function may have closed its stderr. The submitter gets the traceback in the result anyway.
+    # The function may have closed stderr. The traceback is also in the result.
     with suppress(ValueError, OSError):
         print(text, end="", file=sys.stderr)
 

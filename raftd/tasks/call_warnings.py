@@ -1,7 +1,7 @@
-"""Carries the warnings of an interpreter to the program that has submitted the call.
+"""Forwarding of Python warnings from an interpreter to the submitting program.
 
-Any code in the interpreter can use ``warnings.warn``. The warning travels with the next result or exception, and the
-caller issues it again, with its own filters. Only texts are sent, so this never fails in a pickle or an import.
+Warnings piggyback on the next result or exception, and the caller reissues them under its own filters. They are sent as
+plain strings, so forwarding cannot cause a pickling or import error.
 """
 
 from __future__ import annotations
@@ -13,25 +13,23 @@ import warnings
 from typing import Any, TypeAlias
 
 MAX_WARNINGS = 100
-"""A call sends at most this many. The others are only in its output."""
+"""The maximum number forwarded per call. The rest appear only in the task output."""
 
 MARK = pickle.PROTO + b"\x05" + pickle.NONE + pickle.POP + pickle.BINBYTES
-"""Begins a result with warnings. They are a value that the pickle drops, so ``pickle.loads`` still reads the result."""
+"""The prefix of a result with warnings. They are pushed and popped, so plain ``pickle.loads`` still works."""
 
 _Record: TypeAlias = tuple[str, tuple[tuple[str, str], ...], str, int]
-"""The text, the modules and names of the category and its bases, the file, and the line."""
+"""(message, the category's MRO as (module, name) pairs, filename, line number)."""
 
-_ONCE = "raftctl.once"  # the module in the warnings of `warn_once`, whose file is their subject
-_subjects: set[str] = set()  # those that this process has issued
+_ONCE = "raftctl.once"  # pseudo-module for `warn_once`, which uses the subject as the filename
+_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
 
-_pending: dict[_Record, str] = {}  # the value is the name of the file's module
-_issued: dict[
-    _Record, tuple[object, list[Any]]
-] = {}  # the caller's list of filters at that time, and a copy of it
+_pending: dict[_Record, str] = {}  # warning -> originating module
+_issued: dict[_Record, tuple[object, list[Any]]] = {}  # warning -> (filter list when issued, its copy)
 
 
 def collect() -> None:
-    """Keep the warnings that this interpreter shows for `add_to`. Print each only once, as Python does."""
+    """Start capturing this interpreter's warnings for `add_to`. Each is still printed once, as usual."""
     show = warnings.showwarning
     printed: set[_Record] = set()
 
@@ -54,23 +52,23 @@ def collect() -> None:
 
 
 def warn_once(subject: str, text: str) -> None:
-    """Send a warning that the caller issues only if no interpreter has warned it about this subject before."""
+    """Queue a warning that the caller deduplicates by subject across all interpreters."""
     _pending[text, (("builtins", "UserWarning"),), f"<{subject}>", 1] = _ONCE
 
 
 def add_to(result: bytes) -> bytes:
-    """Return a pickled result or exception with the warnings that have not been sent."""
+    """Prepend the pending warnings to a pickled result or exception."""
     if not _pending:
         return result
     data = pickle.dumps({record: _pending.pop(record) for record in list(_pending)})
-    # This makes Python forget which warnings it has shown. The caller may have other filters for the next call.
+    # Invalidate Python's warning registries, since the caller's filters may differ for the next call.
     with warnings.catch_warnings():
         pass
     return b"".join((MARK, len(data).to_bytes(4, "little"), data, pickle.POP, result))
 
 
 def issue(result: bytes) -> None:
-    """Issue the warnings of a result in this process, each once until the filters change.
+    """Reissue a result's warnings in this process, suppressing repeats until the filters change.
 
     Raises:
         Warning: a filter has the action "error".
@@ -78,12 +76,12 @@ def issue(result: bytes) -> None:
     if not result.startswith(MARK):
         return
     for record, module in pickle.loads(memoryview(result)[len(MARK) + 4 :]).items():
-        # Python's own registry is not enough: each ``catch_warnings`` in a library empties it.
+        # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
         filters, copy = _issued.get(record, (None, []))
         text, names, filename, lineno = record
         if filename not in _subjects and (filters is not warnings.filters or copy != filters):
             category = _resolve_category(names)
-            # Its constructor may need other arguments.
+            # Bypass ``__init__``, whose signature is unknown.
             warnings.warn_explicit(category.__new__(category, text), category, filename, lineno, module)
             _issued[record] = warnings.filters, list(warnings.filters)
             if module == _ONCE:
@@ -91,7 +89,7 @@ def issue(result: bytes) -> None:
 
 
 def _resolve_category(names: tuple[tuple[str, str], ...]) -> type[Warning]:
-    """Return a category. If it is not loaded here, or computes its text, return one with the same name and bases."""
+    """Look up a category. If it is not loaded or overrides ``__str__``, synthesize one with the same name and bases."""
     classes = [getattr(sys.modules.get(module), name, None) for module, name in names] + [Warning]
     bases = tuple(dict.fromkeys(cls for cls in classes if isinstance(cls, type) and issubclass(cls, Warning)))
     if bases[0].__name__ == names[0][1] and bases[0].__str__ is Warning.__str__:

@@ -1,6 +1,6 @@
-"""What runs in the tasks of ``RaftExecutor.map``: one call, or a chunk of several calls of one function.
+"""The node side of ``RaftExecutor.map``: running a single call or a chunk of calls.
 
-`run_single` and `run_chunk` report how long their calls took, so that the client can choose the size of the next chunks
+`run_single` and `run_chunk` return their elapsed time, which the client uses for adaptive chunk sizing
 (``raftctl.client.calls.chunk_core``).
 """
 
@@ -16,47 +16,47 @@ from raftd.tasks import call_warnings
 from raftd.tasks.context import LimitExceeded, NotStarted, TaskCancelled, current_context
 
 SLOW_CALL_S = 0.05
-"""A chunk stops after a call that has taken longer. The next ones may be slow, too, and other slots may be free."""
+"""A slower call cuts its chunk short: the remaining calls may be slow too, and other slots may be idle."""
 LIMIT_S = 0.3
-"""A chunk stops after this long. It is three times the planned length, because a busy machine slows all calls down."""
+"""The time limit for a chunk. It is three times the target duration, to allow for a loaded machine."""
 RESULTS_BYTES = 1024 * 1024
 
 Loader = Callable[[], tuple[Callable[..., Any], object, object]]
-"""Unpickles a call that has the function, but not its arguments."""
+"""Unpickles the function, as a call tuple without arguments."""
 
 
 class EachRow:
-    """The function for chunks whose size the user has chosen. `name` becomes the name of their tasks."""
+    """Maps a function over a chunk of user-specified size. `name` becomes the task name."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
         self.__name__ = name
 
     def __call__(self, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """Call the function with each tuple of arguments, and return the results."""
+        """Call the function with each argument tuple and return the results."""
         return [self._function(*row) for row in rows]
 
 
 def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
-    """Run one call. Return its result, and how many seconds it took. If it raises an exception, the task fails."""
-    from raftd.tasks.main_program import load  # not at the top, because it loads cloudpickle
+    """Run one call and return its result and the elapsed seconds. An exception fails the task."""
+    from raftd.tasks.main_program import load  # lazy: it imports cloudpickle
 
     start_s = time.monotonic()
     return load_function()[0](*load(arguments)), time.monotonic() - start_s
 
 
 def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[bool, bytes]], float]:
-    """Run calls one after the other, until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
+    """Run calls sequentially until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
 
-    Results must not depend on the chunks. So each call gets its own copy of the function, and the chunk stops after a
-    call that has changed its `_process_state`.
+    Results must not depend on chunk boundaries, so each call uses a fresh copy of the function, and the chunk stops
+    after any call that changes `_process_state`.
 
     Args:
-        rows: the pickled arguments of each call.
+        rows: each call's pickled arguments.
 
     Returns:
-        For each call that ran, whether it succeeded, and its pickled result or exception. Then the seconds that they
-        took. No call runs if this task has crashed before, because one of them may be the cause.
+        A ``(succeeded, pickled result or exception)`` pair for each call that ran, and the elapsed seconds. Nothing
+            runs if an earlier attempt crashed, since any of the calls may be the culprit.
     """
     from raftd.tasks.builtin import describe_exception
     from raftd.tasks.main_program import load, missing_module
@@ -70,12 +70,12 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         try:
             function = load_function()[0]
             outcomes.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
-        except BaseException as error:  # also SystemExit, because the submitter waits for a result
+        except BaseException as error:  # including SystemExit: the submitter is waiting for a result
             if isinstance(error, NotStarted | TaskCancelled | LimitExceeded) or os.getpid() != pid:
                 raise
             if missing_module(error):
                 if outcomes:
-                    break  # the client sends this call again, as the first one of a task
+                    break  # the client resubmits this call at the head of a new task
                 raise
             hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
             outcomes.append((False, describe_exception(error, hint)[0]))
@@ -84,16 +84,16 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         should_stop = (
             now_s - previous_s > SLOW_CALL_S or now_s - start_s > LIMIT_S or _process_state() != initial_state
         )
-        # A child process that the function has forked must not run the other calls, too.
+        # A child forked by the function must not run the remaining calls.
         if should_stop or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
     return outcomes, time.monotonic() - start_s
 
 
 def _process_state() -> object:
-    """Return what a call may change, and what the interpreter restores only for the next task."""
+    """Snapshot the state that a call can change and that the interpreter resets only between tasks."""
     try:
         # os.environ.copy() would take several times as long as a short call.
         return os.getcwd(), dict(getattr(os.environ, "_data", os.environ)), sys.stdout, sys.stderr
-    except OSError:  # the directory was deleted
+    except OSError:  # the working directory was deleted
         return None

@@ -1,7 +1,7 @@
-"""Encrypts and decrypts the blob with the surroundings of a task (``raftd.tasks.surroundings``).
+"""Encryption of runtime environment blobs (``raftd.tasks.surroundings``).
 
-Import this module only when it is needed: ``cryptography`` takes 6 ms and 8 MB. Keep that import at the top of this
-file, because an interpreter may later find only the packages of its program (``raftd.slot.own_packages``).
+Import this module lazily: ``cryptography`` costs 6 ms and 8 MB. Within this file that import must stay at module level,
+because an interpreter may later see only the submitter's packages (``raftd.slot.own_packages``).
 """
 
 from __future__ import annotations
@@ -16,17 +16,16 @@ from raftd.tasks.context import NotStarted
 
 @lru_cache(maxsize=64)
 def encrypt(data: bytes) -> tuple[str, bytes]:
-    """Return a new key, and the data encrypted with it.
+    """Encrypt with a fresh key and return ``(key, ciphertext)``.
 
-    If the same data was encrypted recently, return the same key and the same result again. So a client stores only one
-    blob for many tasks with the same environment.
+    Results are cached, so that tasks with the same environment share one blob.
     """
     key = Fernet.generate_key()
     return key.decode(), Fernet(key).encrypt(data)
 
 
 def decrypt(data: bytes, key: str) -> bytes:
-    """Return the data that was encrypted. Raises ``ValueError`` without a key, and ``NotStarted`` for a wrong one."""
+    """Return the plaintext. Raises ``ValueError`` if the key is missing, and ``NotStarted`` if it is wrong."""
     if not key:
         raise ValueError(
             "the environment of the submitter cannot be decrypted: the task does not have its key"
@@ -34,7 +33,7 @@ def decrypt(data: bytes, key: str) -> bytes:
     try:
         return Fernet(key).decrypt(data)
     except (InvalidToken, ValueError):
-        # Another version of the client may use keys in another way. So give the task back.
+        # Another client version may use a different key scheme, so requeue the task.
         raise NotStarted(
             f"raftd {__version__} on this node cannot decrypt the environment of the submitter"
         ) from None

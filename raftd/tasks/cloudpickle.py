@@ -1,10 +1,9 @@
-"""The cloudpickle that raftd was installed with, under a name of its own.
+"""A private instance of the cloudpickle that was installed with raftd.
 
-A pickle names the module that can read it. The project of a user may need another version of cloudpickle, which could
-not read what ours has written. So the pickles of raftd name this module, and ``import cloudpickle`` in a function gives
-the user's version.
+Pickles refer to cloudpickle's reconstructors by module name, and a user's project may pin a version that cannot read
+ours. raftd's pickles therefore refer to this module, leaving ``import cloudpickle`` to the user's version.
 
-In the interpreter of a project, this module must be imported before the project's packages can be.
+In a project's interpreter, import this module before the project's packages become visible.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -14,7 +13,7 @@ import cloudpickle.cloudpickle as _installed
 if TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
-        """Tell type checkers that this module has the functions of cloudpickle."""
+        """Tell type checkers that this module exposes cloudpickle's attributes."""
 
 
 _shared = {
@@ -25,7 +24,7 @@ _shared = {
         "_DYNAMIC_CLASS_TRACKER_LOCK",
     )
 }
-"""With these, both modules restore the same class for the same id. A function may use cloudpickle, too."""
+"""Shared with the original module, which user code may also use, so that both resolve an id to the same class."""
 
 exec(_installed.__spec__.loader.get_code(_installed.__name__), globals())
 globals().update(_shared)

@@ -1,6 +1,6 @@
-"""The context of a running task: its identity, working directory, blobs, progress and cancellation.
+"""A running task's context: its identity, working directory, blobs, progress and cancellation.
 
-Importing this module must be cheap, because every slot and server does it.
+Every slot and server loads this module, so keep its imports cheap.
 """
 
 from __future__ import annotations
@@ -23,47 +23,45 @@ __all__ = [
 
 
 class TaskCancelled(BaseException):
-    """Raised in the task's main thread when its attempt must end.
+    """Raised in the task's main thread when its attempt is stopped.
 
-    It is not an ``Exception``, so that ``except Exception`` in a task does not catch it. The task can catch it to clean
-    up, but is killed when the grace period (5 seconds by default) ends.
+    It derives from ``BaseException`` so that ``except Exception`` does not swallow it. A task may catch it to clean up,
+    but is killed when the grace period (5 seconds by default) expires.
     """
 
 
 class LimitExceeded(BaseException):
-    """Raised in the task's main thread when its attempt has used more CPU time than the node allows.
+    """Raised in the task's main thread when its attempt exceeds the node's CPU limit.
 
-    Like ``TaskCancelled``, it is not an ``Exception``. A task that catches it has one or two seconds of CPU time to
-    clean up.
+    Like ``TaskCancelled``, it derives from ``BaseException``. A task that catches it has one to two seconds of CPU time
+    to clean up.
     """
 
 
 class NotStarted(BaseException):
-    """Raised in the task if its input cannot be fetched now, or if this node cannot read the task.
+    """Raised when a task's input is temporarily unavailable, or this node cannot decode the task.
 
-    The task returns to the queue.
-
-    The next attempt may run on another node, and does not count as a retry. Like ``TaskCancelled``, this class is not
-    an ``Exception``.
+    The task is requeued without consuming a retry, and may run on another node. Like ``TaskCancelled``, this derives
+    from ``BaseException``.
     """
 
 
 class BlobUnavailable(OSError):
-    """No node that has this blob can be reached now. A later attempt, or one on another node, may succeed."""
+    """No replica of the blob is currently reachable. An attempt may succeed later or on another node."""
 
 
 class Link(Protocol):
-    """The methods of a slot that a context calls."""
+    """The services that a slot provides to a task context."""
 
     def progress(self, fraction: float, message: str) -> None:
-        """Report the finished part of the work, from 0 to 1."""
+        """Report the fraction completed, from 0 to 1."""
 
     def fetch_blob(self, digest: str) -> Path:
-        """Fetch a blob to this node and return its file. Raises like ``Blobs.get``."""
+        """Fetch a blob and return its local path. See ``Blobs.get`` for errors."""
         ...
 
     def store_blob(self, source: bytes | Path) -> str:
-        """Store a blob in the cluster and return its digest. Raises like ``Blobs.put``."""
+        """Store a blob in the cluster and return its digest. See ``Blobs.put`` for errors."""
         ...
 
     def make_workdir(self) -> Path:
@@ -72,45 +70,46 @@ class Link(Protocol):
 
 
 class Blobs:
-    """Access to the cluster's blobs. Use this object only from the task's main thread."""
+    """Access to the cluster's blob store. Use it only from the task's main thread."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
 
     def get(self, digest: str, /) -> Path:
-        """Return a local file with the content of a blob. Do not change the file.
+        """Fetch a blob and return its local path. Treat the file as read-only.
 
-        The digest is the blob's BLAKE3 (64 lower-case hex digits).
+        Args:
+            digest: the blob's BLAKE3 hash, as 64 lowercase hex digits.
 
         Raises:
-            BlobUnavailable: no node that has the blob can be reached now.
-            OSError: no node has the blob.
+            BlobUnavailable: no replica is currently reachable.
+            OSError: the blob does not exist.
         """
         return self._link.fetch_blob(digest)
 
     def put(self, source: bytes | Path, /) -> str:
-        """Store bytes, or the content of a file. Return the digest when a majority of the voters has a copy.
+        """Store bytes or a file's contents, and return the digest once a majority of the voters has a replica.
 
-        Idempotent. The cluster keeps the blob while this attempt runs, and for ``blob_retention_ms`` after that.
+        Idempotent. The blob is retained while this attempt runs and for ``blob_retention_ms`` afterwards.
 
         Raises:
-            OSError: the file cannot be read, or storing it has failed with an error that a retry cannot solve.
+            OSError: the file is unreadable, or the write failed permanently.
         """
         return self._link.store_blob(source)
 
 
 class TaskContext:
-    """The context that every task gets.
+    """The context passed to every task function.
 
     Attributes:
-        task_id: as shown to users: ``t17``.
-        attempt: the number of the attempt, from 1.
-        crashes: how many earlier attempts have ended because their process or node died.
-        fencing_token: as shown to users: ``1.57``. Later attempts have higher tokens. So a database that remembers the
-            highest token can refuse writes of an old attempt.
-        array_index: number of this task in its array; None if it is not part of an array.
-        cancelled: whether the attempt must end. ``TaskCancelled`` is raised as well.
-        blobs: the cluster's blobs.
+        task_id: for example ``t17``.
+        attempt: the attempt number, starting at 1.
+        crashes: the number of earlier attempts whose process or node died.
+        fencing_token: for example ``1.57``. It increases with every attempt, so a database that tracks the highest
+            token can reject writes from stale attempts.
+        array_index: the task's index in its job array, or None.
+        cancelled: whether the attempt has been stopped. ``TaskCancelled`` is raised as well.
+        blobs: the cluster's blob store.
     """
 
     __slots__ = (
@@ -144,13 +143,13 @@ class TaskContext:
         self._workdir: Path | None = None
 
     def input(self, digest: str, /) -> Path:
-        """Return a local file with the bytes of a blob.
+        """Fetch an input blob and return its local path.
 
-        If no node that has the blob can be reached, the attempt ends and the task returns to the queue. So call this
-        before the task has changed anything outside of its process. Later, use ``blobs.get``.
+        If no replica is reachable, the attempt is aborted and the task is requeued. Call this before the task has any
+        external side effects, and use ``blobs.get`` afterwards.
 
         Raises:
-            OSError: no node has the blob, so a retry would not help.
+            OSError: the blob does not exist, so a retry would not help.
         """
         try:
             return self.blobs.get(digest)
@@ -159,39 +158,39 @@ class TaskContext:
 
     @property
     def payload(self) -> bytes:
-        """The bytes submitted with ``--stdin``. If there is a ``payload_file``, each access reads it again."""
+        """The bytes submitted with ``--stdin``. If there is a ``payload_file``, every access rereads it."""
         file = self.payload_file
         return self._payload if file is None else file.read_bytes()
 
     @property
     def payload_file(self) -> Path | None:
-        """A file with the payload, if it is too large for the record of the task; else None. Do not change the file."""
+        """The payload's path if it was too large to store inline, otherwise None. Treat the file as read-only."""
         digest = self._digests.get(STDIN)
         return None if digest is None else self.input(digest)
 
     @property
     def files(self) -> TaskFiles:
-        """The files submitted with ``--in``, and those that the task returns."""
+        """The task's input files (``--in``) and output files."""
         if self._files is None:
-            from raftd.tasks.files import TaskFiles  # not at the top, because few tasks have files
+            from raftd.tasks.files import TaskFiles  # lazy: few tasks have files
 
             self._files = TaskFiles(self._digests, self.input, self.blobs.put, lambda: self.workdir)
         return self._files
 
     @property
     def output_files(self) -> dict[str, tuple[str, int, int, int]]:
-        """The digest, size, rights and time of each file that the task has returned so far."""
+        """The digest, size, mode and mtime of each output file added so far."""
         return {} if self._files is None else self._files.outputs
 
     @property
     def workdir(self) -> Path:
-        """A private directory, removed when the attempt ends."""
+        """A private directory, removed when the attempt finishes."""
         if self._workdir is None:
             self._workdir = self._link.make_workdir()
         return self._workdir
 
     def progress(self, fraction: float, message: str = "") -> None:
-        """Report the finished part of the work, from 0 to 1, or a negative number if it is unknown."""
+        """Report the fraction completed, from 0 to 1, or a negative number if unknown."""
         self._link.progress(max(-1.0, min(1.0, fraction)), message)
 
     @property
@@ -200,16 +199,16 @@ class TaskContext:
         return _log
 
 
-_current: list[TaskContext] = []  # the context of the running attempt, or nothing
+_current: list[TaskContext] = []  # the running attempt's context, if any
 
 
 def current_context() -> TaskContext:
-    """Return the context of the attempt that runs in this process, for code that did not get it as an argument.
+    """Return the running attempt's context, for code that is not passed ``ctx``.
 
-    A process runs one attempt at a time, so this works in all of its threads.
+    A process runs one attempt at a time, so this works from any thread.
 
     Raises:
-        RuntimeError: no attempt runs in this process.
+        RuntimeError: no attempt is running in this process.
     """
     if not _current:
         raise RuntimeError("no attempt of a task runs in this process")
@@ -217,7 +216,7 @@ def current_context() -> TaskContext:
 
 
 def set_current_context(context: TaskContext | None) -> None:
-    """Set the context of the running attempt, or None when it has ended. Called by the slot."""
+    """Set or clear the running attempt's context. Called by the slot."""
     _current[:] = [] if context is None else [context]
 
 

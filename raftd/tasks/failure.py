@@ -1,15 +1,15 @@
-"""The exception of a task that fails in good order. Other packages import it from ``context``."""
+"""The exception for deliberate task failures. Other packages import it from ``context``."""
 
 
 class TaskFailed(Exception):
-    """Raised by a task that fails and wants to keep a result, for example details of the error.
+    """Raised by a task to fail while still recording a result, such as error details.
 
     Args:
-        reason: one line, shown to users.
-        result: the bytes of the result.
-        traceback_bytes: if this is not None, the node appends the end of the task's output to the result, without this
-            many last bytes of stderr. Tasks of the kind ``python`` use this.
-        missing_module: see ``Measured``; only for the kind ``python``.
+        reason: a one-line message for users.
+        result: the result to record.
+        traceback_bytes: if set, the node appends the tail of the task output to the result, omitting this many trailing
+            bytes of stderr. Used by the ``python`` kind.
+        missing_module: see ``Measured``. Used only by the ``python`` kind.
     """
 
     def __init__(

@@ -1,18 +1,16 @@
-"""The files that a task reads and returns: their names, archives of directories, and patterns for output files.
+"""Task input and output files: naming rules, directory archives and output patterns.
 
-The record of a task maps names to digests of blobs:
+``TaskSpec.files`` maps names to blob digests::
 
-::
+    data.csv       a file, relative to the task's working directory
+    data/          a directory, stored as a tar archive
+    ./             an archive that is extracted into the working directory itself
+    project:/      the same for a Python project, whose locked dependencies the node installs
+    7//data.csv    data.csv, only for index 7 of a job array
+    -              stdin, if it is too large to store inline
+    blob:DIGEST    not a file: pins a blob that a task argument refers to
 
-    data.csv       a file. Its name is relative to the directory in which the task runs
-    data/          a directory. The blob is a tar archive of what it contains
-    ./             the same, for files that belong directly into the task's directory
-    project:/      the same, for a Python project: the node installs the packages that its lock file names
-    7//data.csv    in an array: the file data.csv of the task with index 7. The other tasks do not get it
-    -              the standard input, if it is too large for the record
-    blob:DIGEST    no file: an argument of the task names this blob, which the cluster must keep
-
-``raftctl`` uses this module, too, so it must be quick to import: ``tarfile`` and ``shutil`` are imported when needed.
+``raftctl`` also loads this module, so ``tarfile`` and ``shutil`` are imported lazily.
 """
 
 from __future__ import annotations
@@ -42,24 +40,24 @@ TASK_DIR = "./"
 PINNED_PREFIX = "blob:"
 
 FileState: TypeAlias = tuple[int, int, int, int]
-"""The inode, the size and the times of a file. If a task writes the file, some of them change."""
+"""(inode, size, mtime, ctime), used to detect whether a task has modified a file."""
 
 _COPY_BYTES = 1024 * 1024
 _INPUT_MODE = 0o700
-_EXECUTABLE_MAGIC = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # a script, Linux, macOS
+_EXECUTABLE_MAGIC = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # shebang, ELF, Mach-O
 _MAX_TIME_NS = 2**63 - 1
 _MAX_VISITS_PER_LINK = 100
 """How often a walk may reach each directory symlink, on average. Ten mutually linked directories have 10! paths."""
 _MAX_NAMES_IN_ERROR = 5
 _ARCHIVE_THRESHOLD = 100
-"""If more files match the patterns for output files, they are stored as one archive, and not as one blob each."""
+"""When more output files than this match, they are stored as one archive instead of one blob each."""
 
 
 def check_name(name: str) -> str:
-    """Return the name of a file or directory if it is valid: relative, and without ``..``.
+    """Validate and return a file or directory name, which must be relative and must not contain ``..``.
 
     Raises:
-        InvalidArguments: the name is not valid.
+        InvalidArguments: the name is invalid.
     """
     parts = name.removesuffix("/").split("/")
     reason = ""
@@ -80,10 +78,10 @@ def check_name(name: str) -> str:
 
 
 def check_pattern(pattern: str) -> str:
-    """Return a pattern for output files if it is valid: relative, and without ``..``.
+    """Validate and return an output pattern, which must be relative and must not contain ``..``.
 
     Raises:
-        InvalidArguments: the pattern is not valid.
+        InvalidArguments: the pattern is invalid.
     """
     if not pattern or os.path.isabs(pattern) or ".." in pattern.split("/") or "\0" in pattern:
         raise InvalidArguments(
@@ -94,7 +92,7 @@ def check_pattern(pattern: str) -> str:
 
 
 def is_output(name: str, patterns: Sequence[str]) -> bool:
-    """Return whether a pattern for output files matches a file, or a directory that contains it."""
+    """Return whether an output pattern matches the file or one of its parent directories."""
     return any(_matches_prefix(Path(name).parts, Path(pattern).parts) for pattern in patterns)
 
 
@@ -102,7 +100,7 @@ def _matches_prefix(parts: Sequence[str], pattern: Sequence[str]) -> bool:
     if not pattern or not parts:
         return not pattern
     part, head = parts[0], pattern[0]
-    # As in glob, only a pattern that begins with a dot matches a hidden file.
+    # As in glob, hidden files match only patterns with a leading dot.
     is_match = part == head or (fnmatchcase(part, head) and (head[0] == "." or part[0] != "."))
     if head == "**":
         is_skipped = len(pattern) > 1 and _matches_prefix(parts, pattern[1:])
@@ -111,30 +109,30 @@ def _matches_prefix(parts: Sequence[str], pattern: Sequence[str]) -> bool:
 
 
 def input_files(files: Mapping[str, str]) -> dict[str, str]:
-    """Return the input files and directories among ``TaskSpec.files``: no standard input, and no ``blob:`` names."""
+    """Filter ``TaskSpec.files`` down to input files and directories, dropping stdin and pinned blobs."""
     return {
         name: digest for name, digest in files.items() if name != STDIN and not name.startswith(PINNED_PREFIX)
     }
 
 
 def check_files(files: Mapping[str, str], outputs: Sequence[str]) -> None:
-    """Check the names in the record of a task. Raises ``InvalidArguments``."""
+    """Validate a task's file names and output patterns. Raises ``InvalidArguments``."""
     for name in input_files(files):
         check_name(without_index(name))
     for pattern in outputs:
         check_pattern(pattern)
 
 
-# --- archives of directories ------------------------------------------------------------------------------------------
+# --- directory archives -----------------------------------------------------------------------------------------------
 
 
 def list_files(directory: Path, name: str = TASK_DIR) -> dict[str, Path]:
-    """Return the files in a directory and its subdirectories, by name, and the empty directories.
+    """List a tree's files and empty directories by name.
 
-    Symlinks are followed unless they form a cycle. Sockets, pipes and devices are skipped. Raises like ``_walk``.
+    Symlinks are followed unless they form a cycle. Sockets, pipes and devices are skipped. See ``_walk`` for errors.
 
     Args:
-        name: the name of the directory itself, with a slash at the end. The names of the files begin with it.
+        name: the directory's own name, with a trailing slash. It prefixes all returned names.
     """
     return dict(iter_files(directory, name))
 
@@ -142,7 +140,7 @@ def list_files(directory: Path, name: str = TASK_DIR) -> dict[str, Path]:
 def iter_files(
     directory: Path, name: str = TASK_DIR, skip: Callable[[Path], bool] | None = None
 ) -> Iterator[tuple[str, Path]]:
-    """Yield the items of ``list_files``, without the files and directories for which `skip` is true."""
+    """Yield the items of ``list_files``, pruning the paths for which `skip` is true."""
     for parent, entries, _ in _walk(directory, name, skip):
         if not entries and parent != directory:
             yield str(name / parent.relative_to(directory)), parent
@@ -150,7 +148,7 @@ def iter_files(
 
 
 def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
-    """Return what ``list_files`` leaves out: descriptions such as "a named pipe", by name."""
+    """Map each entry that ``list_files`` skips to a description such as "a named pipe"."""
     special: dict[str, str] = {}
     for _, entries, cycles in _walk(directory, name):
         special |= {entry: kind for entry, path in entries.items() if (kind := _describe_special(path))}
@@ -159,7 +157,7 @@ def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
 
 
 def reject_special_file(path: Path) -> None:
-    """Refuse what is neither a file nor a directory. Reading it might never end. Raises ``InvalidArguments``."""
+    """Raise ``InvalidArguments`` for a special file, since reading it might never finish."""
     if kind := _describe_special(path):
         raise InvalidArguments(
             f"{path} is {kind}, and only files and directories can be sent",
@@ -168,7 +166,7 @@ def reject_special_file(path: Path) -> None:
 
 
 def _describe_special(path: Path) -> str:
-    """Return what there is if it is neither a file nor a directory, such as "a named pipe"; otherwise nothing."""
+    """Return a description such as "a named pipe", or "" for a regular file or directory."""
     try:
         mode = path.stat().st_mode
     except OSError:
@@ -179,10 +177,10 @@ def _describe_special(path: Path) -> str:
 
 
 def archive_entries(path: Path, name: str) -> dict[str, Path]:
-    """Return what ``pack`` needs for a file or directory: itself, and all files and directories below it, by name.
+    """Return a path and everything under it by name, as input for ``pack``.
 
     Raises:
-        OSError: a directory cannot be read.
+        OSError: a directory is unreadable.
     """
     members = {} if name == TASK_DIR else {name.removesuffix("/"): path}
     for _, entries, _ in _walk(path, name):
@@ -193,13 +191,13 @@ def archive_entries(path: Path, name: str) -> dict[str, Path]:
 def _walk(
     root: Path, name: str, skip: Callable[[Path], bool] | None = None
 ) -> Iterator[tuple[Path, dict[str, Path], list[str]]]:
-    """Yield each directory of a tree, its entries by name, and the names of those omitted because they form a cycle.
+    """Yield ``(directory, entries by name, names skipped as cycles)`` for each directory in a tree.
 
-    Like ``find -L``, follow symlinks except to an ancestor on the current path. The real parents of these ancestors
-    count too, so that a link to ``..`` does not pull in the tree's surroundings.
+    Like ``find -L``, follow symlinks except to an ancestor on the current path. The real parents of those ancestors
+    count too, so that a link to ``..`` does not pull in the enclosing tree.
 
     Raises:
-        OSError: a directory cannot be read, or symlinks multiply the tree beyond `_MAX_VISITS_PER_LINK`.
+        OSError: a directory is unreadable, or symlinks multiply the tree beyond `_MAX_VISITS_PER_LINK`.
     """
     pending = [(root, "" if name == TASK_DIR else name, _ancestry(root))] if root.is_dir() else []
     links, link_visits = set(), 0
@@ -237,7 +235,7 @@ def _ancestry(directory: Path) -> set[tuple[int, int]]:
 
 
 def expand_pattern(pattern: str, root: Path) -> list[str]:
-    """Return the sorted matches of a recursive glob pattern. Raises like ``_walk``.
+    """Return the sorted matches of a recursive glob pattern. See ``_walk`` for errors.
 
     ``glob`` itself would follow symlink cycles for ``**``, and ignore unreadable directories.
     """
@@ -258,12 +256,12 @@ def expand_pattern(pattern: str, root: Path) -> list[str]:
 
 
 def _blocked_bits(directory_mode: int) -> int:
-    """Return all rights of the group if it cannot enter a directory, and the same for others."""
+    """Return the rwx bits of each class (group, other) that has no search permission on a directory."""
     return (~directory_mode & 0o011) * 0o7
 
 
 def _effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
-    """Return the rights of a file. It is private if a directory in its name is private and does not travel with it."""
+    """Return a file's mode, restricted by any private directory in its name that is not packed with it."""
     mode = path.stat().st_mode & 0o1777
     for parent, directory in zip(Path(name).parents[:-1], path.parents, strict=False):
         if str(parent) in packed or parent.name != directory.name:
@@ -273,31 +271,31 @@ def _effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
 
 
 def _link_target(name: str, text: str) -> str:
-    """Return the name of the entry to which a link points; empty if its text is absolute or contains ``..``."""
+    """Resolve a symlink to an archive entry name. Return "" if its target is absolute or contains ``..``."""
     return "" if os.path.isabs(text) or ".." in text.split("/") else str(Path(name).parent / text)
 
 
 def pack(
     files: Mapping[str, Path], archive: Path, root: str = TASK_DIR, *, directory_times: bool = False
 ) -> None:
-    """Write files and directories to a new tar archive. Equal files, rights and times give equal archives.
+    """Create a reproducible tar archive: the same contents, modes and mtimes yield the same bytes.
 
-    A link stays a link if its target is relative, has no ``..``, and is a regular file of the archive.
+    A symlink is preserved if its target is relative, contains no ``..`` and is a regular file in the archive.
 
     Args:
-        files: their paths, by their names.
-        archive: the path of the archive.
-        root: the directory to which the names in the archive are relative. Its own entry is ``.``.
-        directory_times: whether to keep the times of directories. Input files do without: a temporary file of an
-            editor would change the digest, and ``--resume`` would run all tasks again.
+        files: source paths by name.
+        archive: the file to create.
+        root: the directory that entry names are relative to. Its own entry is ``.``.
+        directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
+            change the digest and make ``--resume`` rerun every task.
 
     Raises:
-        OSError: a file cannot be read, or the archive cannot be written.
+        OSError: reading a file or writing the archive failed.
     """
     import tarfile
 
     with tarfile.open(archive, "x:", format=tarfile.PAX_FORMAT) as tar:
-        tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # an attribute that the type stubs lack
+        tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # missing from the stubs
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
             member.mode = _effective_mode(path, name, files)
@@ -308,7 +306,7 @@ def pack(
                 member.type = tarfile.DIRTYPE
             if directory_times or not member.isdir():
                 time_ns = path.stat(follow_symlinks=not member.issym()).st_mtime_ns
-                seconds, rest_ns = divmod(abs(time_ns), 10**9)  # make compares fractions of seconds, too
+                seconds, rest_ns = divmod(abs(time_ns), 10**9)  # make compares sub-second mtimes
                 member.pax_headers = {"mtime": f"{'-' if time_ns < 0 else ''}{seconds}.{rest_ns:09}"}
             if member.isreg():
                 with path.open("rb") as file:
@@ -316,11 +314,11 @@ def pack(
                     tar.addfile(member, file)
             else:
                 tar.addfile(member)
-            tar.members.clear()  # type: ignore[attr-defined]  # as above; otherwise memory grows with each file
+            tar.members.clear()  # type: ignore[attr-defined]  # keeps memory use constant
 
 
 def unpack(archive: Path, directory: Path) -> None:
-    """Write the files of an archive to a directory, which is created if necessary. See ``unpack_to``."""
+    """Extract an archive into a directory, creating it if necessary. See ``unpack_to``."""
     with archive.open("rb") as file:
         unpack_to(file, directory.joinpath, archive.name)
     directory.mkdir(parents=True, exist_ok=True)
@@ -332,19 +330,19 @@ def unpack_to(
     title: str,
     keep: Callable[[Path, str], bool] | None = None,
 ) -> None:
-    """Write the files and directories of an archive. Existing files with the same names are replaced.
+    """Extract an archive, overwriting existing files.
 
-    Files and new directories get their times, and their rights as far as ``replacing`` allows. A file appears only
-    when it is complete. Together, the files are never larger than the archive. Links are made last.
+    Files and new directories keep their mtimes, and their modes as far as ``replacing`` allows. Each file is written
+    atomically, and symlinks are created last. The extracted size never exceeds the archive size.
 
     Args:
-        resolve: returns the path for the name of an entry, or None to leave it out. The name of a directory ends with
-            ``/``; that of the archive's own directory is empty. It can raise an exception.
-        title: what errors call the archive.
-        keeps: gets the path of a file or link, and the digest of its bytes or target. Returns whether to leave it out.
+        resolve: maps an entry name to its destination, or to None to skip it. Directory names end in ``/``, and the
+            root's name is empty. It may raise.
+        title: the archive's name in error messages.
+        keep: given a destination and the digest of the new contents or link target, returns whether to leave it as is.
 
     Raises:
-        OSError: the archive is invalid, or has an entry that ``pack`` does not write; or a file cannot be written.
+        OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
     """
     import tarfile
 
@@ -357,7 +355,7 @@ def unpack_to(
             while (member := tar.next()) is not None:
                 end = tar.offset
                 tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
-                # A sparse file can claim any size. After a negative size, tarfile reads the same entry for ever.
+                # A sparse file can claim any size, and a negative size sends tarfile into an infinite loop.
                 fits = 0 <= member.size <= remaining_bytes
                 remaining_bytes -= member.size
                 is_relative = {"", ".", ".."}.isdisjoint(member.name.split("/"))
@@ -365,37 +363,37 @@ def unpack_to(
                 if not (fits and (is_relative or is_root)):
                     raise extractor.entry_error(member)
                 extractor.add(tar, member)
-            # tarfile also stops at a damaged or missing header, and raises no error.
+            # tarfile silently stops at a corrupt or missing header, so verify the end-of-archive marker.
             archive.seek(end)
             if archive.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
                 raise tarfile.ReadError(f"no valid header at byte {end}")
             extractor.finish(tar)
     except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
-        # tarfile does not check the numbers in headers, or how many headers an entry has.
+        # tarfile validates neither numeric header fields nor the number of headers per entry.
         raise OSError(f"{title} is not a valid archive: {error!r}") from error
 
 
 class _Extractor:
-    """Writes the entries of one archive. The arguments are those of ``unpack_to``."""
+    """Extracts one archive's entries. See ``unpack_to`` for the arguments."""
 
     def __init__(
         self, resolve: Callable[[str], Path | None], title: str, keep: Callable[[Path, str], bool] | None
     ) -> None:
         self._resolve, self._title, self._keep = resolve, title, keep
-        self._selected: dict[str, bool] = {}  # by the name of each regular file
-        self._masks: dict[str, int] = {}  # by the name of a directory: rights that its entries do not get
+        self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
+        self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
         self._links: list[tarfile.TarInfo] = []
         self._times_ns: dict[Path, int] = {}
 
     def entry_error(self, member: tarfile.TarInfo) -> OSError:
-        """Return the error for an entry that ``pack`` does not write."""
+        """Return the error for an entry that ``pack`` would not produce."""
         return OSError(f"{self._title} has an entry that is not allowed: {member.name[:80]!r}")
 
     def _keeps_existing(self, tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> bool:
         return self._keep is not None and self._keep(path, _entry_digest(tar, member))
 
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
-        """Write a file or a directory, or note a link."""
+        """Extract a file or directory. Symlinks are deferred to ``finish``."""
         import shutil
 
         mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
@@ -406,7 +404,7 @@ class _Extractor:
             if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
                 if not path.is_dir() and (time_ns := _time_ns(member)):
                     self._times_ns[path] = time_ns
-                # An existing directory may belong to another user, and stays as it is. Its new files get fewer rights.
+                # An existing directory may belong to another user, so restrict the new files instead of changing it.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
                 self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
@@ -419,12 +417,12 @@ class _Extractor:
             raise self.entry_error(member)
 
     def finish(self, tar: tarfile.TarFile) -> None:
-        """Make the links, and then set the times of new directories, which each new entry changes."""
+        """Create the symlinks, then set directory mtimes, which every new entry would have reset."""
         for link in self._links:
             target = _link_target(link.name, link.linkname)
             if target not in self._selected or link.name in self._selected:
                 raise self.entry_error(link)
-            # If its target was left out, the link could point to a file of the user.
+            # If its target was skipped, the link could point to one of the user's own files.
             if (
                 self._selected[target]
                 and (path := self._resolve(link.name))
@@ -438,13 +436,13 @@ class _Extractor:
 
 
 def _time_ns(member: tarfile.TarInfo) -> int:
-    """Return the exact time of an entry. ``member.mtime`` is a float, which has too few digits."""
+    """Return an entry's exact mtime. ``member.mtime`` is a float and loses precision."""
     seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
     return int(f"{seconds}{fraction[:9]:0<9}")
 
 
 def _entry_digest(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
-    from raftd.base.digests import digest_of, digest_of_file  # late: slots do not need it
+    from raftd.base.digests import digest_of, digest_of_file  # lazy: slots do not need it
 
     source = tar.extractfile(member) if member.isreg() else None
     return digest_of_file(source) if source else digest_of(os.fsencode(member.linkname))
@@ -456,13 +454,13 @@ def _entry_digest(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
 def find_outputs(
     patterns: Sequence[str], directory: Path, baseline: Mapping[Path, FileState] = MappingProxyType({})
 ) -> dict[str, Path]:
-    """Return the files and directories that match the patterns, by name. The names of directories end with ``/``.
+    """Return the files and directories that match the output patterns, by name. Directory names end in ``/``.
 
     Args:
-        patterns: as in ``TaskSpec.outputs``.
-        directory: the directory of the task.
-        old: the result of ``scan_baseline`` before the task began. Files that the task has not changed are left out. Of a
-            directory that is not new, the changed files are returned.
+        patterns: ``TaskSpec.outputs``.
+        directory: the task's working directory.
+        baseline: the result of ``scan_baseline``. Unmodified files are omitted, and a pre-existing directory
+            contributes only its new or modified files.
 
     Raises:
         TaskFailed: a pattern matches nothing.
@@ -484,7 +482,7 @@ def find_outputs(
 
 
 def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
-    """Return the files and directories that match the patterns before a task begins, and what is in the directories."""
+    """Recursively record the state of everything that matches the patterns before the task starts."""
     states: dict[Path, FileState] = {}
     for pattern in patterns:
         for path in _find_matches(pattern, directory).values():
@@ -494,14 +492,14 @@ def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileSt
 
 
 def _find_matches(pattern: str, directory: Path) -> dict[str, Path]:
-    exact = os.path.lexists(directory / pattern)  # this may be a name that contains [ or *
+    exact = os.path.lexists(directory / pattern)  # a literal name may contain [ or *
     names = [pattern] if exact else expand_pattern(pattern, directory)
     matches = {}
     for name in sorted(map(os.path.normpath, names)):
         path = directory / name
         if path.is_file():
             matches[name] = path
-        elif path.is_dir() and "**" not in pattern:  # "**" also matches each file in the directory
+        elif path.is_dir() and "**" not in pattern:  # "**" already matches the files inside
             matches[f"{name}/"] = path
     return matches
 
@@ -520,18 +518,18 @@ def _describe_contents(directory: Path) -> str:
 
 
 class TaskFiles(Mapping[str, Path]):
-    """The input files of a task, by name, and the output files that it returns.
+    """A mapping of a task's input files by name, which also collects its output files.
 
     ::
 
-        table = ctx.files["data.csv"].read_text()   # a file given with --in
+        table = ctx.files["data.csv"].read_text()   # a file passed with --in
         ctx.files.add("plot.png")                   # raftctl result ID --into DIR writes it to DIR
 
-    The path of an input directory is a directory. Do not change input files: other tasks may read the same ones.
+    Input directories are extracted on first access. Treat inputs as read-only: other tasks may share them.
 
     Args:
-        files: the files in the record of the task.
-        fetch, store, workdir: ``input``, ``blobs.put`` and ``workdir`` of the task's context.
+        files: ``TaskSpec.files``.
+        fetch, store, workdir: the task context's ``input``, ``blobs.put`` and ``workdir``.
     """
 
     def __init__(
@@ -545,11 +543,11 @@ class TaskFiles(Mapping[str, Path]):
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
         self.outputs: dict[str, tuple[str, int, int, int]] = {}
-        """The digest, size, rights and time of each output file so far."""
+        """The digest, size, mode and mtime of each output file added so far."""
         self._baseline: dict[Path, FileState] = {}
 
     def __getitem__(self, name: str) -> Path:
-        """Return the path of an input file or directory on this node."""
+        """Return the local path of an input file or directory."""
         full_name, digest = self._inputs[name.removesuffix("/")]
         if not full_name.endswith("/"):
             return self._fetch(digest)
@@ -566,11 +564,11 @@ class TaskFiles(Mapping[str, Path]):
         return len(self._inputs)
 
     def write_to(self, directory: Path) -> None:
-        """Write copies of the input files to a directory. They are executable, because they may be programs.
+        """Copy the inputs into a directory. Individual files are made executable, since they may be programs.
 
         Raises:
-            InvalidArguments: the name of a file is invalid.
-            OSError: no node has a file, or there is no space for the copies.
+            InvalidArguments: a file name is invalid.
+            OSError: a blob does not exist, or the disk is full.
         """
         import shutil
 
@@ -581,21 +579,21 @@ class TaskFiles(Mapping[str, Path]):
                 unpack(source, target)
             else:
                 target.parent.mkdir(parents=True, exist_ok=True)
-                target.unlink(missing_ok=True)  # an input directory may have a link or a read-only file here
+                target.unlink(missing_ok=True)  # an archive may have put a link or read-only file here
                 shutil.copyfile(source, target)
                 target.chmod(_INPUT_MODE)
-                # Without a fraction, so that the time changes if the task writes the file within the same clock tick.
+                # Truncate to whole seconds, so that even a write within the same clock tick changes the mtime.
                 os.utime(target, (int(time.time()), int(time.time())))
 
     def add(self, path: str | os.PathLike[str], name: str = "") -> None:
-        """Add a file or a directory to the output files. The submitter gets them if the task succeeds.
+        """Add a file or directory to the outputs, which the submitter receives if the task succeeds.
 
         Args:
-            path: where it is. It is stored before this method returns, so later changes have no effect.
-            name: its name among the output files; by default the last part of the path.
+            path: the source. It is stored before this method returns, so later changes have no effect.
+            name: the output name. Defaults to the last path component.
 
         Raises:
-            InvalidArguments: the name is invalid, it is not a file or directory, or the task has too many output files.
+            InvalidArguments: the name is invalid, the path is a special file, or there are too many outputs.
             OSError: the file cannot be read or stored.
         """
         source = Path(path)
@@ -613,14 +611,11 @@ class TaskFiles(Mapping[str, Path]):
             self._store(source, name.removesuffix("/"))
 
     def note_old(self, patterns: Sequence[str], directory: Path) -> None:
-        """Note which files match the patterns before the task begins, so that ``add_matching`` adds only its own."""
+        """Record the baseline before the task starts, so that ``add_matching`` can skip unmodified files."""
         self._baseline = scan_baseline(patterns, directory)
 
     def add_matching(self, patterns: Sequence[str], directory: Path) -> None:
-        """Add the files that match the patterns, and that the task has written or changed.
-
-        Raises like ``find_outputs`` and ``add``.
-        """
+        """Add the matching files that the task created or modified. See ``find_outputs`` and ``add`` for errors."""
         outputs = find_outputs(patterns, directory, self._baseline)
         if len(outputs) <= _ARCHIVE_THRESHOLD:
             for name, path in outputs.items():
@@ -642,7 +637,7 @@ class TaskFiles(Mapping[str, Path]):
     def _store(self, source: Path, name: str) -> None:
         status = source.stat()
         mode = _effective_mode(source, name) & 0o777
-        # It may be executable only because it is a single input file, or a copy of one.
+        # The execute bit may just come from `write_to`, if this is an input file or a copy of one.
         if mode == _INPUT_MODE and not all(entry.endswith("/") for entry, _ in self._inputs.values()):
             with source.open("rb") as file:
                 mode = mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else 0o600

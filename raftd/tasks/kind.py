@@ -1,4 +1,4 @@
-"""A kind of task, and the ``@task`` decorator that declares one. Other packages import both from ``registry``."""
+"""``TaskKind`` and the ``@task`` decorator. Other packages import both from ``registry``."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ _NAME = re.compile(r"[a-z][a-z0-9-]{0,62}")
 
 @dataclass(frozen=True, slots=True)
 class TaskKind:
-    """A kind of task.
+    """A task type and its execution options.
 
     Attributes:
         name: as in ``raftctl submit NAME``.
-        run: function that does the work in a slot. It returns bytes, text (UTF-8) or None. Not used if ``program`` is
-            set.
-        check: function that raises ``InvalidArguments`` for wrong arguments when a task is submitted. It runs in the
-            server, so it must be fast and import little.
-        isolated: whether each attempt gets a new process, instead of running in the process of its slot.
-        result: where the result is stored. ``inline``: in the record of the task; the attempt fails if the result is
-            over the limit. ``blob``: in a blob. ``auto``: inline up to the limit, otherwise in a blob.
-        opt_in: whether a node runs tasks of this kind only if it was started with ``--allow``.
-        workdir: whether the task starts in a private working directory. If not, it can still ask the context for one.
-        program: function that returns a command line for the slot to execute. The payload is its stdin, and the end of
-            its stdout is the result.
-        env: whether the submitter may set environment variables. Some libraries load code from a path that a variable
-            contains. A kind that uses such a library must be ``opt_in``, or must not allow variables.
-        stall_timeout_ms: an attempt whose processes use no CPU time for this long is stopped and fails. 0: no limit,
-            for kinds that may wait for something.
-        package: a Python package that the kind needs and that may be missing. Nodes without it do not offer the kind.
-        install: what to do if the package is missing. By default ``pip install PACKAGE``.
+        run: the task function, which runs in a slot and returns bytes, str (stored as UTF-8) or None. Ignored if
+            ``program`` is set.
+        check: validates the arguments at submission, raising ``InvalidArguments``. It runs in the server, so it must be
+            fast and avoid heavy imports.
+        isolated: whether each attempt runs in a fresh process.
+        result: where the result is stored. ``inline``: in the task record, failing the attempt if it is too large.
+            ``blob``: in a blob. ``auto``: inline if it fits, otherwise in a blob.
+        opt_in: whether nodes must enable this kind with ``--allow``.
+        workdir: whether the task starts in a private working directory. ``ctx.workdir`` is available either way.
+        program: builds a command line for the slot to execute. The payload is its stdin, and the tail of its stdout is
+            the result.
+        env: whether the submitter may set environment variables. A kind whose libraries load code from a path in the
+            environment must either disable this or be ``opt_in``.
+        stall_timeout_ms: fail an attempt whose processes use no CPU for this long. 0 disables the check, for kinds that
+            may legitimately block.
+        package: an optional dependency. Only nodes that have it installed offer the kind.
+        install: the installation hint for that package. Defaults to ``pip install PACKAGE``.
     """
 
     name: str
@@ -60,14 +60,14 @@ class TaskKind:
 
     @property
     def is_installed(self) -> bool:
-        """Whether this installation has the package that the kind needs."""
-        # Not at the top, because slots load this module and never need it.
+        """Whether the kind's optional dependency, if any, is installed."""
+        # Lazy: slots never need this import.
         from importlib.util import find_spec
 
         return not self.package or find_spec(self.package) is not None
 
     def how_to_offer(self) -> str:
-        """Return what to do so that the nodes of a local cluster offer this kind."""
+        """Return a hint for enabling this kind on a local cluster."""
         if not self.is_installed:
             return f"{self.install or f'pip install {self.package}'}, then raftctl cluster restart"
         return f"raftctl cluster restart --allow {self.name}" if self.opt_in else "raftctl cluster restart"
@@ -77,9 +77,9 @@ class TaskKind:
         return self.run(ctx, args)
 
     def check_env(self, names: Collection[str]) -> None:
-        """Refuse environment variables if the kind does not allow them. Raises ``InvalidArguments``."""
+        """Raise ``InvalidArguments`` if environment variables are set but the kind forbids them."""
         if names and not self.env:
-            # If possible, name a variable that the user has set, and not the internal one.
+            # Prefer a user-defined variable to the internal one in the message.
             example = min(names, key=lambda name: (name == SURROUNDINGS_VARIABLE, name))
             raise InvalidArguments(
                 f"{self.name} accepts no environment variables, got {example[:80]}", try_="leave out --env"
@@ -87,7 +87,7 @@ class TaskKind:
 
 
 def accept_any(args: Sequence[str]) -> None:
-    """Accept all arguments. This is the default check of a kind."""
+    """Accept any arguments. This is the default ``check``."""
 
 
 def task(
@@ -104,10 +104,12 @@ def task(
     package: str = "",
     install: str = "",
 ) -> Callable[[Run], TaskKind]:
-    """Declare a task kind. The decorated name becomes a ``TaskKind`` that an entry point can refer to.
+    """Declare a task kind. The decorated function becomes a ``TaskKind`` that an entry point can refer to.
+
+    See ``TaskKind`` for the options.
 
     Raises:
-        ValueError: the name contains other characters than lower-case letters, digits and dashes.
+        ValueError: the name is not made of lowercase letters, digits and dashes.
     """
     if not _NAME.fullmatch(name):
         raise ValueError(f"kind name {name!r}: use lower-case letters, digits and dashes, at most 63")

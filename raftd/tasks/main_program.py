@@ -1,16 +1,15 @@
-"""The ``__main__`` of an interpreter that runs functions of a program.
+"""Reconstruction of the submitter's ``__main__`` module inside an interpreter.
 
-Usually the main file of the program is not executed again. Instead, functions and classes of the main program become
-attributes of ``__main__`` when they arrive with a call. Everything else that the program has defined is unpickled when
-it is first used (``MainProgram.definitions``), because that can import modules which most calls do not need.
+By default the main script is not re-executed. Its functions and classes are installed in ``__main__`` as calls deliver
+them. Its other definitions (``MainProgram.definitions``) are unpickled lazily, since they may import modules that most
+calls do not need.
 
-Each call contains the global variables that its function uses, and a stamp of each value. A variable is assigned only
-if its stamp differs from the last one. So what a function or initializer has done to it stays, until the program
-changes it.
+Each call carries the globals that its function uses, each with a *stamp*: a fingerprint of its value. A global is
+reassigned only when its stamp changes, so mutations by a call or initializer persist until the submitter changes it.
 
-With the start method "spawn", `set_up` imports the main file instead, and calls contain only names.
+With the "spawn" start method, `set_up` imports the main script instead, and functions are pickled by reference.
 
-``raftd.tasks.pickles`` writes pickles that name the functions of this module.
+Pickles written by ``raftd.tasks.pickles`` refer to this module's functions, so their names are frozen.
 """
 
 from __future__ import annotations
@@ -34,38 +33,37 @@ from raftd.tasks import cloudpickle
 from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
-"""``enter`` makes this module the ``__main__`` of the interpreter."""
+"""The module that ``enter`` installs as ``__main__``."""
 
 _variables: dict[str, Any] = vars(MAIN)
 _definitions: dict[str, bytes] = {}  # as in `MainProgram`
-_loading: set[tuple[str, int]] = set()  # the definitions that are being unpickled, and the threads that do it
-_stamps: dict[str, str | None] = {}  # of the values that the program has sent last, by name
+_loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
+_stamps: dict[str, str | None] = {}  # the latest stamp received for each name
 
 NO_BYTECODE = "-B"
-"""The only option of an interpreter that has the same effect if it is set later."""
+"""The only Python option that can be applied equally well after startup."""
 
 MEMBERS = "_attributes_of_members"
-"""The state of a pickled enum has the attributes of its members under this name."""
+"""The key for per-member attributes in a pickled enum's state."""
 
 shared: dict[str, object] = {}
-"""The functions and classes that have the same name in the submitter's ``__main__``."""
+"""Functions and classes that exist under the same name in the submitter's ``__main__``."""
 
 
 def enter(program: MainProgram, directory: Path | None) -> None:
-    """Make this interpreter look like the one that runs the main program of a submitter.
+    """Mirror the submitter's ``__main__`` and Python settings in this interpreter.
 
-    Call this again when the program has defined more. If a setting is the same as before, functions keep their own.
+    Call this again when the submitter's definitions change. Where a setting is unchanged, a call's override persists.
 
     Args:
-        program: the main program.
-        directory: contains copies of the program's files; None if the interpreter uses the original files.
+        directory: holds copies of the program's files, or None if the originals are used.
     """
     previous = entered()[1] or MainProgram()
     if program is previous:
         return
     new = program.definitions
     for name in _definitions.keys() | new.keys():
-        # The program has changed or deleted it, and no call has brought the new value yet.
+        # The submitter changed or deleted it, and no call has delivered the new value yet.
         if _definitions.get(name) != new.get(name) and _update_stamp(name, program.stamps.get(name)):
             _variables.pop(name, None)
             shared.pop(name, None)
@@ -74,37 +72,36 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     sys.argv = [os.fsdecode(argument) for argument in program.argv]
     sys.dont_write_bytecode = NO_BYTECODE in program.options
     if directory is None and os.access(program.executable, os.X_OK):
-        # Programs that a function starts with this interpreter need the packages of the submitter.
+        # Subprocesses started with `sys.executable` need the submitter's packages.
         sys.executable = program.executable
     if program.recursion_limit != previous.recursion_limit:
         sys.setrecursionlimit(program.recursion_limit)
     if program.authkey != previous.authkey and program.authkey:
         import_module("multiprocessing").current_process().authkey = program.authkey
     if program.decimal_context not in (b"", previous.decimal_context):
-        import decimal  # not at the top, because few programs need it
+        import decimal  # lazy: rarely needed
 
         decimal.setcontext(pickle.loads(program.decimal_context))
     for name in program.extensions:
-        with suppress(ImportError):  # this node lacks the package, so functions that need it will fail anyway
+        with suppress(ImportError):  # not installed here; calls that need it will fail anyway
             import_module(name)
     _variables.pop("__file__", None)
     MAIN.__spec__ = ModuleSpec(program.module, None) if program.module else None
     if program.file:
         MAIN.__file__ = _find_copy(program.file, directory)
         if not program.module and not os.path.exists(MAIN.__file__):
-            # The start methods "spawn" and "forkserver" of multiprocessing execute the main file, but not if the module
-            # has this name.
+            # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.
             MAIN.__spec__ = ModuleSpec("__main__", None)
     MAIN.__package__ = None if MAIN.__spec__ is None else MAIN.__spec__.parent
-    # Children of multiprocessing have the second name, too.
+    # multiprocessing sets the same alias in its children.
     sys.modules["__main__"] = sys.modules["__mp_main__"] = MAIN
     note_main(program)
 
 
 def _find_copy(file: str, directory: Path | None) -> str:
-    """Return the path of a copy of this file in the directory, or the path of the file itself if there is none.
+    """Locate the copy of ``file`` under ``directory``, falling back to the original path.
 
-    Copies have the same path relative to a directory that contains the original file, which may have any depth.
+    The copied tree may be rooted at any ancestor of the original, so try every path suffix.
     """
     parts = Path(file).parts[1:]
     candidates = (directory.joinpath(*parts[start:]) for start in range(len(parts))) if directory else ()
@@ -115,18 +112,18 @@ def _find_copy(file: str, directory: Path | None) -> str:
 
 
 def set_up() -> None:
-    """Import the main file and run the initializer, if the executor wants this. Call this before each call.
+    """Import the main script and run the initializer, if configured. Call this before every call.
 
-    Both happen only once. But the slot resets the directory and the environment for each call, so changes to these are
-    repeated.
+    Both run only once. Their changes to the working directory and environment are replayed each time, because the slot
+    resets those between calls.
 
     Raises:
-        BrokenProcessPool: one of them has failed, now or before. Its exception is the cause.
+        BrokenProcessPool: setup failed, now or earlier. The original exception is chained.
     """
     if SETUP.env is None and SETUP.error is None:
         _run_setup((entered()[1] or MainProgram()).setup)
     if (error := SETUP.error) is not None:
-        from concurrent.futures.process import BrokenProcessPool  # not at the top, because it takes 20 ms
+        from concurrent.futures.process import BrokenProcessPool  # lazy: costs 20 ms
 
         raise BrokenProcessPool(f"{SETUP_FAILED}: {type(error).__name__}: {error}") from error
     if SETUP.env:
@@ -147,7 +144,7 @@ def _run_setup(setup: Setup) -> None:
         if setup.initializer:
             function, args, kwargs = load(setup.initializer)
             function(*args, **kwargs)
-    except (Exception, SystemExit) as error:  # others mean that the attempt ends; the next one begins again
+    except (Exception, SystemExit) as error:  # anything else aborts the attempt; the next one retries
         add_advice(error)
         SETUP.error = error
     else:
@@ -162,11 +159,11 @@ def _run_setup(setup: Setup) -> None:
 
 
 def load(data: bytes | BinaryIO) -> Any:
-    """Unpickle a call or a definition, from bytes or from a file.
+    """Unpickle a call or definition from bytes or a file.
 
     Raises:
-        ImportError: a module has called ``sys.exit`` when it was imported, for example because of a wrong option.
-        Exception: unpickling runs code of the user, which can raise anything.
+        ImportError: a module called ``sys.exit`` at import time, for example while parsing options.
+        Exception: unpickling runs user code, which can raise anything.
     """
     try:
         return pickle.loads(data) if isinstance(data, bytes) else pickle.load(data)
@@ -176,9 +173,9 @@ def load(data: bytes | BinaryIO) -> Any:
 
 
 def missing_module(error: BaseException) -> str:
-    """Return the module for lack of which a call could not begin; empty if `error` has another cause.
+    """Return the missing module that kept a call from starting, or "" if `error` has another cause.
 
-    The call has not begun if the error comes from `set_up`, or if only code of raftd and raftctl has led to `load`.
+    The call has not started if the traceback reaches `set_up` or `load` through raftd and raftctl frames only.
     """
     cause = SETUP.error or error
     if not isinstance(cause, ModuleNotFoundError):
@@ -192,7 +189,7 @@ def missing_module(error: BaseException) -> str:
 
 
 def spawn_advice() -> str:
-    """Return the end of an advice, which names "spawn"; empty if the program has no main file that can be imported."""
+    """Return a hint suffix that suggests "spawn", or "" if the program has no importable main script."""
     if os.path.basename(vars(sys.modules["__main__"]).get("__file__") or "") in (
         "",
         "<stdin>",
@@ -206,7 +203,7 @@ def spawn_advice() -> str:
 
 
 def add_advice(error: BaseException) -> None:
-    """Add a note to the exception of a call if its probable cause is that the main file has not run here."""
+    """Attach a hint to an exception that probably occurred because the main script has not run here."""
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
@@ -216,12 +213,12 @@ def add_advice(error: BaseException) -> None:
             "your main program has not run in the process of this call\n"
             f"try: define classes in a module, and make settings in RaftExecutor(initializer=FUNCTION){spawn_advice()}"
         )
-        # Not `add_note`: the class may refuse that its attributes are set.
+        # Avoid `add_note`: the class may forbid attribute assignment.
         vars(error).setdefault("__notes__", []).append(note)
 
 
 def _imported_module(trace: TracebackType | None) -> str:
-    """Return the name of the module whose import has raised an exception."""
+    """Return the name of the innermost module being imported in a traceback."""
     name = "a module"
     while trace is not None:
         if trace.tb_frame.f_code.co_name == "<module>":
@@ -231,7 +228,7 @@ def _imported_module(trace: TracebackType | None) -> str:
 
 
 def _load_definition(name: str) -> Any:
-    """Return something that the main program has defined. This is ``__main__.__getattr__``."""
+    """Unpickle a definition on first access. Installed as ``__main__.__getattr__``."""
     key = name, get_ident()
     if name not in _definitions or key in _loading:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
@@ -247,11 +244,11 @@ _variables["__getattr__"] = _load_definition
 
 
 def variables(complete: bool) -> dict[str, Any]:
-    """Return the global variables for functions of the main program.
+    """Return the globals for functions defined in ``__main__``.
 
     Args:
-        complete: unpickle all definitions first, because the function looks up variables in a way that does not call
-            ``__main__.__getattr__``, such as ``globals()[name]``.
+        complete: load all definitions eagerly, for functions with dynamic lookups such as ``globals()[name]``, which
+            bypass ``__main__.__getattr__``.
     """
     if complete:
         load_if_possible(_definitions)
@@ -259,10 +256,7 @@ def variables(complete: bool) -> dict[str, Any]:
 
 
 def load_if_possible(names: Iterable[str]) -> None:
-    """Load definitions that a function may need.
-
-    If one cannot be loaded, ignore it: for example, it may need a module that is not installed on this node.
-    """
+    """Load definitions that a function may need, ignoring failures such as a module missing on this node."""
     for name in names:
         if name in _definitions and name not in _variables:
             with suppress(Exception):
@@ -270,9 +264,9 @@ def load_if_possible(names: Iterable[str]) -> None:
 
 
 def _load_annotations(value: Any) -> None:
-    """Load what the annotations of a function or class name, so that ``typing.get_type_hints`` finds it.
+    """Load the definitions named in string annotations, so that ``typing.get_type_hints`` can resolve them.
 
-    This is necessary if annotations are texts, for example after ``from __future__ import annotations``.
+    With ``from __future__ import annotations``, all annotations are strings.
     """
     for annotation in value.__annotations__.values():
         if type(annotation) is str:
@@ -285,17 +279,17 @@ def _names_in(annotation: str) -> list[str]:
 
 
 def attribute(name: str, tracker_id: str) -> Any:
-    """Return a function or class that is an attribute of ``__main__``.
+    """Resolve a reference to a function or class in ``__main__``.
 
     Args:
-        tracker_id: cloudpickle's id of a class, to find classes that refer to each other; empty for functions.
+        tracker_id: cloudpickle's class id, which resolves cyclic references between classes. Empty for functions.
     """
     cls = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     return getattr(MAIN, name) if cls is None else cls
 
 
 def _update_stamp(name: str, stamp: str | None) -> bool:
-    """Record the stamp of a value that the program has sent. Return whether it is new; None always is."""
+    """Record a stamp and return whether it changed. None always counts as a change."""
     is_new = stamp is None or _stamps.get(name) != stamp
     _stamps[name] = stamp
     return is_new
@@ -304,7 +298,7 @@ def _update_stamp(name: str, stamp: str | None) -> bool:
 def _select_changed(
     values: Mapping[str, Any], stamps: Mapping[str, str], present: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
-    """Return the variables that must be assigned: the program has changed them, or they are not `present`."""
+    """Return the variables to assign: those that the submitter changed or that are missing from `present`."""
     return {
         name: value
         for name, value in values.items()
@@ -313,21 +307,21 @@ def _select_changed(
 
 
 def _set_globals(function: FunctionType, state: Any) -> None:
-    """Assign the global variables in cloudpickle's state of a function, and remove them from it."""
+    """Move the globals from cloudpickle's function state into the function's namespace."""
     used, state[1]["__globals__"] = state[1]["__globals__"], {}
-    if function.__globals__ is _variables:  # otherwise a decorator of another module has made the function
+    if function.__globals__ is _variables:  # not so for a wrapper from another module's decorator
         used = _select_changed(used, state[1].pop("_stamps", {}), _variables)
     function.__globals__.update(used)
 
 
 @cache
 def sentinel(cls: type, number: int) -> object:
-    """Return the copy of an empty object of the program. It is the same in all calls, and in variables that stay."""
+    """Return the local counterpart of a submitter's sentinel object, preserving its identity across calls."""
     return object.__new__(cls)
 
 
 def set_function(function: FunctionType, state: Any) -> None:
-    """Finish a function that is an attribute of ``__main__``. If it is known, keep its defaults and closure."""
+    """Restore a top-level ``__main__`` function. If it is already installed, keep its defaults and closure."""
     _set_globals(function, state)
     name = state[1]["__name__"]
     if shared.get(name) is not function:
@@ -337,7 +331,7 @@ def set_function(function: FunctionType, state: Any) -> None:
 
 
 def set_attributes(cls: type, state: Any) -> None:
-    """Finish the copy of a class."""
+    """Restore the state of a class that was pickled by value."""
     members = state[0].pop(MEMBERS, {})
     cloudpickle._class_setstate(cls, state)
     for name, attributes in members.items():
@@ -345,7 +339,7 @@ def set_attributes(cls: type, state: Any) -> None:
 
 
 def set_class(cls: type, state: Any) -> None:
-    """Finish a class that is an attribute of ``__main__``. Its attributes stay like global variables."""
+    """Restore a top-level ``__main__`` class. Its attributes are stamped and persist like globals."""
     attributes, stamps = state
     set_attributes(cls, (_select_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
     _variables[cls.__name__] = shared[cls.__name__] = cls
@@ -353,21 +347,21 @@ def set_class(cls: type, state: Any) -> None:
 
 
 def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any]) -> None:
-    """Finish a function that belongs to a definition, or another one of the main program, such as a method.
+    """Restore any other function from the main program, such as a method or one inside a definition.
 
     Args:
-        state: the names of the definitions that the function uses, and its state without them.
+        state: the names of the definitions that the function uses, and its remaining state.
     """
     names, rest = state
     _set_globals(function, rest)
     cloudpickle._function_setstate(function, rest)
     for name in names:
-        # A function looks its global variables up in a way that does not call `__main__.__getattr__`.
+        # Load eagerly, because global lookups bypass `__main__.__getattr__`.
         if name in _definitions and name not in _variables and (name, get_ident()) not in _loading:
             getattr(MAIN, name)
     _load_annotations(function)
 
 
 def cached_function(function: Callable[..., Any], parameters: dict[str, Any], tracker_id: str) -> Any:
-    """Return a function with a ``functools.lru_cache``; the same one, with its cache, if it has arrived before."""
+    """Reconstruct an ``lru_cache`` wrapper, reusing an earlier one so that its cache survives across calls."""
     return cloudpickle._lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))

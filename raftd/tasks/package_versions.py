@@ -1,6 +1,6 @@
-"""Finds the versions of the packages that a program has imported, and compares them with those of an interpreter.
+"""Detection of package version mismatches between a submitter and an interpreter.
 
-Both sides read only the metadata of installed packages, so a comparison imports none of them.
+Both sides read only distribution metadata, so the comparison imports none of the packages.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ _SDK_DEPENDENCIES = {
     "msgspec",
     "typing_extensions",
 }
-"""The SDK imports these in each program. They count only if a global variable of the program refers to them."""
+"""The SDK always imports these, so they are compared only if the program's own globals refer to them."""
 
 _MODULE = re.compile(r"^((?:\w+/){0,2}?\w+)(?:/__init__)?(?:\.py|\.[\w.-]*so),", re.MULTILINE)
-"""A module in the file RECORD. It can be in a namespace that several packages share, as google/cloud/storage is."""
+"""Matches a module in a RECORD file, including one in a namespace package such as google/cloud/storage."""
 
-_imported: dict[str, tuple[str, str]] = {}  # an upgrade does not change a module that is imported already
+_imported: dict[str, tuple[str, str]] = {}  # cached: an upgrade does not affect loaded modules
 _compared: set[str] = set()
 
 
 def imported() -> dict[str, tuple[str, str]]:
-    """Return the names and versions of the packages that this program has imported, each by one of its modules."""
+    """Return the (name, version) of each distribution that this program has imported, keyed by one of its modules."""
     loaded, ignored = set(sys.modules), _SDK_DEPENDENCIES.difference(_used_by_program()).union(OF_PROJECT)
     for directory in filter(os.path.isdir, map(_absolute, sys.path)):
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
@@ -51,7 +51,7 @@ def imported() -> dict[str, tuple[str, str]]:
 
 
 def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: bool) -> None:
-    """Warn the caller about each of its `imported` packages that has another version here. Compare each only once."""
+    """Warn the caller about `imported` packages whose version differs here. Each is checked only once."""
     for module in sorted(packages.keys() - _compared):
         _compared.add(module)
         name, version = packages[module]
@@ -68,13 +68,13 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
 
 @lru_cache(maxsize=64)
 def _packages_in(directory: str, _mtime_ns: int) -> list[tuple[Distribution, set[str]]]:
-    """Return the packages in a directory with their modules. They are read again if the directory has changed."""
+    """List a directory's distributions and their modules. The mtime argument invalidates the cache."""
     packages = []
     for package in distributions(path=[directory]):
-        # Debian's packages have no RECORD.
+        # Debian packages have no RECORD.
         names = _MODULE.findall(_read(package, "RECORD")) or _read(package, "top_level.txt").split()
         names = names or [_field(package, "Name").lower().replace("-", "_")]
-        # Python imports private modules such as _distutils_hack at each start.
+        # Skip private modules such as _distutils_hack, which Python imports at startup.
         packages.append((package, {name.replace("/", ".") for name in names if not name.startswith("_")}))
     return packages
 
@@ -82,14 +82,14 @@ def _packages_in(directory: str, _mtime_ns: int) -> list[tuple[Distribution, set
 def _absolute(path: str) -> str:
     try:
         return os.path.abspath(path)
-    except FileNotFoundError:  # the current directory was deleted, so it has no packages
+    except FileNotFoundError:  # the working directory was deleted
         return ""
 
 
 def _read(package: Distribution, file: str) -> str:
     try:
         return package.read_text(file) or ""
-    except (OSError, ValueError):  # damaged metadata of any installed package must not fail a call
+    except (OSError, ValueError):  # corrupt metadata must not fail a call
         return ""
 
 
@@ -101,16 +101,16 @@ def _field(package: Distribution, name: str) -> str:
 
 
 def _is_provided_by(module: str, package: Distribution) -> bool:
-    """Return whether an import finds the module of this package, and not one that is earlier in ``sys.path``."""
+    """Return whether a module resolves to this distribution, rather than being shadowed on ``sys.path``."""
     top, directory = module.partition(".")[0], _absolute(str(package.locate_file("")))
     first, own = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])
     return bool(first and own and _absolute(first.origin or "") == _absolute(own.origin or ""))
 
 
 def _used_by_program() -> set[str]:
-    """Return those of `_SDK_DEPENDENCIES` whose modules, classes or functions are in global variables of the program."""
+    """Return the `_SDK_DEPENDENCIES` whose modules, classes or functions appear in the program's globals."""
     names = {
-        f"{object.__getattribute__(value, '__dict__').get('__name__')}."  # `value.__name__` would load a lazy module
+        f"{object.__getattribute__(value, '__dict__').get('__name__')}."  # `value.__name__` loads lazy modules
         if issubclass(type(value), ModuleType)
         else f"{getattr(value, '__module__', '')}."
         for module in (sys.modules["__main__"], *own_modules(sys.modules).values())

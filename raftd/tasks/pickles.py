@@ -1,9 +1,9 @@
-"""Writes the pickles of calls, results, and definitions of a main program.
+"""Picklers for calls, results and ``__main__`` definitions.
 
-They contain the code of what the main program defines, and only the names of what is in modules. ``pickle.loads`` reads
-them.
+Code from the main program is pickled by value, and code from importable modules by reference. Plain ``pickle.loads``
+reads the output.
 
-Importing this module takes some milliseconds, so clients do it with the first call.
+This module takes several milliseconds to import, so clients defer that until the first call.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.surroundings import own_places
 
 MAIN_NAMES = ("__main__", "__mp_main__")
-"""The names of the main program's module. In the children of multiprocessing, it has the second one."""
+"""The main module's names. multiprocessing children use the second."""
 
 OF_MODULE = frozenset(("__builtins__", "__file__", "__loader__", "__name__", "__package__", "__spec__"))
-"""Attributes that every module has. The node sets those of ``__main__`` itself."""
+"""Standard module attributes, which the node sets on ``__main__`` itself."""
 
 _LOOKUPS = frozenset(("eval", "exec", "globals"))
-"""A function that uses one of these may need any global variable."""
+"""A function that uses one of these builtins may access any global."""
 
 
 def by_value_modules() -> AbstractSet[str]:
     """Return the modules that the user has registered with ``cloudpickle.register_pickle_by_value``."""
-    module = sys.modules.get("cloudpickle.cloudpickle")  # it may be another version than ours
+    module = sys.modules.get("cloudpickle.cloudpickle")  # the user's version, which may differ from ours
     names: AbstractSet[str] = getattr(module, "_PICKLE_BY_VALUE_MODULES", frozenset())
     return names
 
@@ -53,18 +53,14 @@ _RECONSTRUCTORS = frozenset(
     for value in vars(module).values()
     if type(value) is FunctionType
 )
-"""The functions that restore objects. Pickles contain only their names; cloudpickle takes 3 us to find that out."""
+"""Always pickled by reference. Listing them saves a 3 us lookup in cloudpickle."""
 
 
-# --- types that cloudpickle cannot pickle, or not as well as needed ---------------------------------------------------
+# --- reducers that extend or correct cloudpickle ----------------------------------------------------------------------
 
 
 def _reduce_code(code: CodeType) -> tuple[Any, ...]:
-    """Keep the name of the file.
-
-    From version 3.1.3 on, cloudpickle replaces it by ``<dynamic-code>``. Then a remote traceback would not say in which
-    file the error is.
-    """
+    """Preserve ``co_filename`` for remote tracebacks. cloudpickle 3.1.3+ replaces it with ``<dynamic-code>``."""
     create, values = cloudpickle._code_reduce(code)
     if "<dynamic-code>" not in values:
         return create, values
@@ -73,7 +69,7 @@ def _reduce_code(code: CodeType) -> tuple[Any, ...]:
 
 
 def _reduce_cached_function(function: Any) -> Any:
-    """Write a function with a ``functools.lru_cache`` like other functions, and not always only its name."""
+    """Pickle an ``lru_cache`` wrapper like any other function, instead of always by reference."""
     origin = cloudpickle._lookup_module_and_qualname(function)
     if origin is not None and not (
         origin[0].__name__ in MAIN_NAMES or cloudpickle._is_registered_pickle_by_value(origin[0])
@@ -84,19 +80,19 @@ def _reduce_cached_function(function: Any) -> Any:
 
 
 def _reduce_cached_property(value: cached_property[Any]) -> tuple[Any, ...]:
-    """Leave out the lock that Python 3.11 adds."""
+    """Omit the lock that Python 3.11 adds."""
     return cached_property, (value.func,), {"attrname": value.attrname}
 
 
 def _reduce_weak_keys(value: WeakKeyDictionary[Any, Any]) -> tuple[Any, ...]:
-    """``functools.singledispatch`` has such a cache."""
+    """Support ``functools.singledispatch``, which uses this type for its cache."""
     return WeakKeyDictionary, (dict(value),)
 
 
 def _reduce_class(cls: type) -> tuple[Any, ...]:
-    """Create the copy of a class with what cloudpickle leaves out: slots, full name, and attributes of enum members.
+    """Pickle a class by value, adding what cloudpickle drops: slots, qualified name and enum member attributes.
 
-    Without slots, the attributes of its objects would be in a ``__dict__``, which those of the original class lack.
+    Without ``__slots__``, instances would keep their state in a ``__dict__`` that the original class does not have.
     """
     reduced: tuple[Any, ...] = cloudpickle._dynamic_class_reduce(cls)
     if reduced[0] is cloudpickle._make_skeleton_class:
@@ -119,7 +115,7 @@ _NAMED_TYPES = FunctionType, type, _lru_cache_wrapper
 
 
 def _has_name(value: Any, names: Mapping[str, object]) -> bool:
-    """Return whether this is a function or class of the main program, and `names` has it under its own name."""
+    """Return whether a ``__main__`` function or class is reachable from `names` by its qualified name."""
     if not issubclass(type(value), _NAMED_TYPES) or value.__module__ not in MAIN_NAMES:
         return False
     name, *inner = value.__qualname__.split(".")
@@ -135,7 +131,7 @@ _extra_reducers: ContextVar[Reducers | None] = ContextVar("reducers", default=No
 
 @contextmanager
 def using(reducers: Reducers) -> Iterator[None]:
-    """Add entries to the ``dispatch_table`` of all picklers that this thread creates in the block."""
+    """Extend the ``dispatch_table`` of every pickler that this thread creates inside the block."""
     token = _extra_reducers.set(reducers)
     try:
         yield
@@ -143,7 +139,7 @@ def using(reducers: Reducers) -> Iterator[None]:
         _extra_reducers.reset(token)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped
     dispatch_table: ClassVar = ChainMap(
         {
             **cloudpickle.Pickler._dispatch_table,
@@ -171,7 +167,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
 
 
 class _DeferredCall:
-    """Stands for the result of a function that is called when the pickle is read."""
+    """A placeholder that unpickles as ``function(*args)``."""
 
     def __init__(self, function: Any, args: tuple[Any, ...] = ()) -> None:
         self._call = function, args
@@ -181,25 +177,25 @@ class _DeferredCall:
 
 
 _LOCKS: dict[type, Any] = {type(create()): create for create in (threading.Lock, threading.RLock)}
-"""Each process has its own locks among the global variables, as in a process pool."""
+"""Global locks are recreated in each process, as in a process pool."""
 
 _VARIABLES = _DeferredCall(main_program.variables, (False,))
 _ALL_VARIABLES = _DeferredCall(main_program.variables, (True,))
 
 
 def stamp(value: Any) -> str:
-    """Return a text that changes if the program changes the value. Raises what pickling the value raises."""
-    # The first two cases only save time.
+    """Return a fingerprint that changes whenever the value does. Pickling errors propagate."""
+    # The first two cases are fast paths.
     if type(value) in _SCALAR_TYPES and sys.getsizeof(value) < 100:
         return repr(value)
     if _is_main_function(value) and not any(_function_state(value)):
         return _name_and_code(value)
-    from raftd.base.digests import digest_of  # not at the top: the Python of a task may lack blake3
+    from raftd.base.digests import digest_of  # lazy: a task's Python may not have blake3
 
     digests: list[str] = []
 
     def write(data: Any) -> None:
-        view = pickle.PickleBuffer(data).raw()  # necessary for the memory of an array in Fortran order
+        view = pickle.PickleBuffer(data).raw()  # needed for Fortran-ordered arrays
         digests.append(digest_of(view) if (part := known_part(view)) is None else part.digest)
 
     _StampPickler(SimpleNamespace(write=write)).dump(value)
@@ -211,7 +207,7 @@ def _is_main_function(value: object) -> bool:
 
 
 def _is_sentinel(value: Any) -> bool:
-    """Return whether a value has only an identity: ``object()``, or a global variable like ``MISSING = Missing()``."""
+    """Return whether a value is a stateless sentinel: ``object()``, or a global like ``MISSING = Missing()``."""
     cls = type(value)
     if cls.__module__ in MAIN_NAMES and cls.__base__ is object and "__reduce__" not in vars(cls):
         variables = vars(sys.modules["__main__"])
@@ -228,7 +224,7 @@ def _function_state(function: FunctionType) -> tuple[Any, ...]:
 
 
 class _StampPickler(_Pickler):
-    """Writes a pickle that is only hashed. Classes and global variables are left out: they have their own stamps."""
+    """Pickles for hashing only. Classes and globals are omitted, because they have their own stamps."""
 
     def reducer_override(self, value: Any) -> Any:
         if _is_main_function(value):
@@ -257,7 +253,7 @@ _COPIED_ARRAY = (
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
-    """Like ``isinstance``, but without importing the module of the class."""
+    """Like ``isinstance``, but without importing the class's module."""
     return getattr(sys.modules.get(module), name, None) in type(value).__mro__
 
 
@@ -277,33 +273,33 @@ def _shared_memory_warning(value: Any) -> str:
 
 
 class CallPickler(_Pickler):
-    """Writes calls for interpreters that have entered the main program of this process."""
+    """Pickles calls for interpreters that mirror this process's ``__main__`` (``main_program.enter``)."""
 
     def __init__(self, file: Any) -> None:
         super().__init__(file)
-        # By id, because several functions may use the same large value.
+        # Memoized by id, because several functions may use the same large value.
         self._stamps: dict[int, tuple[object, str]] = {}
         self.main: dict[str, Any] = vars(sys.modules["__main__"])
-        # cloudpickle writes these instead of the dictionaries with these ids.
+        # cloudpickle substitutes this placeholder for the globals dict.
         self.globals_ref[id(self.main)] = _VARIABLES
 
     def reducer_override(self, value: Any) -> Any:
         """See ``pickle.Pickler.reducer_override``."""
         if isinstance(value, FunctionType):
             if value in _RECONSTRUCTORS:
-                return NotImplemented  # pickle writes its name
+                return NotImplemented  # pickle by reference
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
             create, values, (attributes, _), *_ = reduced = _reduce_class(value)
             if not self.is_attribute(value):
                 return reduced
-            # Descriptions of the class, such as ``__dataclass_fields__``, are large and never hold a function's state.
+            # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._stamp_all(stateful, "the attribute {} of the class {}", value)
             return create, values, (attributes, stamps), None, None, main_program.set_class
         if type(value) is _DeferredCall:
-            return value.__reduce__()  # at once, because looking into the dispatch table takes long
+            return value.__reduce__()  # skip the slow dispatch table lookup
         if _is_sentinel(value):
             return main_program.sentinel, (type(value), id(value))
         if hasattr(type(value), "__array__"):
@@ -311,19 +307,19 @@ class CallPickler(_Pickler):
         return super().reducer_override(value)
 
     def _warn_if_shared(self, array: Any) -> None:
-        """Warn if an array or tensor becomes a copy although the processes of a forked pool would share it."""
+        """Warn when copying an array or tensor that a forked process pool would share."""
         if (warning := _shared_memory_warning(array)) and type(array) not in self.dispatch_table:
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
     def _stamp_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, str]:
-        """Return the stamps of variables by name. If one cannot be pickled, raise a PicklingError that names it."""
+        """Return each variable's stamp by name. Raises a ``PicklingError`` that names any unpicklable variable."""
         for name, value in values.items():
             try:
                 if id(value) not in self._stamps:
                     self._stamps[id(value)] = value, stamp(value)
-            except InvalidArguments:  # it has better advice
+            except InvalidArguments:  # it already has a better hint
                 raise
-            except Exception as error:  # pickling runs code of the user's classes, which can raise anything
+            except Exception as error:  # custom pickling code can raise anything
                 label = label.format(name, owner.__qualname__)
                 spawn = main_program.spawn_advice()
                 raise pickle.PicklingError(
@@ -336,7 +332,7 @@ class CallPickler(_Pickler):
         return self.main.get(value.__name__) is value
 
     def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
-        """Return how to write a function whose code must be sent."""
+        """Reduce a function that is pickled by value."""
         create, (code, variables, *rest), state, *_, setter = super()._dynamic_function_reduce(function)
         setter = main_program.set_function if self.is_attribute(function) else setter
         if function.__globals__ is self.main:
@@ -351,16 +347,16 @@ class CallPickler(_Pickler):
         return self._add_globals(function, (create, (code, variables, *rest)), state, setter)
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
-        """Return how to write a function, with stamps, so that the interpreter keeps what has not changed.
+        """Build a function's reduce tuple, adding stamps so that the interpreter can keep unchanged globals.
 
         Args:
-            call: the function and the arguments that create it.
-            state: its state, with the global variables that it uses.
-            finish: the function that sets the state.
+            call: the reconstructor and its arguments.
+            state: the function's state, including the globals that it uses.
+            setter: the state setter.
         """
         if function.__globals__ is self.main:
             label = "the global variable {}, which the function {} uses,"
-            # Further names of the same objects must arrive together with them, or they would get other copies.
+            # Send all aliases of an object together, or they would end up bound to different copies.
             used = state[1]["__globals__"]
             if ids := {id(item) for item in used.values() if type(item) not in _NEVER_COPIED}:
                 used.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
@@ -374,10 +370,10 @@ class CallPickler(_Pickler):
 
 
 class NamePickler(CallPickler):
-    """Writes calls for interpreters that have imported the main file. These have their own global variables."""
+    """Pickles calls for interpreters that import the main script and therefore have their own globals."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Write only the names of the functions and classes that ``__main__`` has. Lambdas, for example, have none."""
+        """Pickle ``__main__`` functions and classes by reference, unless they are anonymous, like lambdas."""
         if _has_name(value, self.main):
             return value.__qualname__
         return super().reducer_override(value)
@@ -392,15 +388,15 @@ class NamePickler(CallPickler):
 
 
 class _ResultPickler(_Pickler):
-    """Writes results for the main program that this interpreter has entered."""
+    """Pickles results for the submitter whose ``__main__`` this interpreter mirrors."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Write only the names of what the main program has itself.
+        """Pickle the submitter's own definitions by reference.
 
-        If the code of a class were sent, the main program would change its own class.
+        Unpickling a class by value would overwrite the attributes of the submitter's original.
         """
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES and "<" not in value.__qualname__:
-            # A call can contain a nested class without the class around it.
+            # A nested class can arrive without its enclosing class.
             main_program.load_if_possible(value.__qualname__.split(".")[:-1][:1])
         if _has_name(value, main_program.shared) and sys.modules["__main__"] is main_program.MAIN:
             return value.__qualname__
@@ -409,20 +405,20 @@ class _ResultPickler(_Pickler):
 
 _SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
 _NEVER_COPIED = _SCALAR_TYPES | {FunctionType, ModuleType, type}
-"""For values of these types, it makes no difference whether they arrive in an interpreter twice."""
+"""Types for which aliasing does not matter, so that receiving a value twice is harmless."""
 
 
 class WithReducers(NamedTuple):
-    """A result that needs further reducers. The caller gets only `value`."""
+    """Wraps a result that needs extra reducers. The caller receives only `value`."""
 
     value: object
     reducers: Reducers
 
 
 def dump_result(value: object) -> bytes:
-    """Return the pickled result of a call."""
+    """Pickle a call's result."""
     if type(value) in _SCALAR_TYPES:
-        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # creating a pickler takes ten times as long
+        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # ten times faster than creating a pickler
     if type(value) is WithReducers:
         with using(value.reducers):
             return dump_result(value.value)
@@ -434,14 +430,14 @@ def dump_result(value: object) -> bytes:
 # --- definitions ------------------------------------------------------------------------------------------------------
 
 MAX_DEFINITION_BYTES = 64 * 1024
-"""The maximum size of a pickled definition. Picklers write to their file whenever they have this much."""
+"""The size limit for a pickled definition. Picklers also flush to their file at this size."""
 
 _CHEAP_PACKAGES = {*sys.stdlib_module_names, *MAIN_NAMES, "numpy", "raftd"}
-"""Packages whose objects can be pickled quickly if they are small. Others may take seconds, such as Keras models."""
+"""Packages whose small objects are quick to pickle. Other objects, such as Keras models, can take seconds."""
 
 
 class _TooExpensiveError(Exception):
-    """A definition is too large, or it may take long to pickle it."""
+    """A definition is too large, or potentially too slow, to pickle."""
 
 
 class _LimitedBuffer(io.BytesIO):
@@ -452,7 +448,7 @@ class _LimitedBuffer(io.BytesIO):
 
 
 class _DefinitionPickler(CallPickler):
-    """Writes one attribute of ``__main__``. It refers to other functions and classes there by their names."""
+    """Pickles one ``__main__`` attribute, referring to other top-level functions and classes by name."""
 
     def __init__(self, file: _LimitedBuffer, definition: object) -> None:
         super().__init__(file)
@@ -460,7 +456,7 @@ class _DefinitionPickler(CallPickler):
         self._is_code = isinstance(definition, FunctionType | type)
 
     def reducer_override(self, value: Any) -> Any:
-        """Refuse objects that are large, or that may take long."""
+        """Reject objects that are too expensive to pickle."""
         if isinstance(value, FunctionType) or issubclass(type(value), type):
             if value is not self._definition and value.__module__ in MAIN_NAMES and self.is_attribute(value):
                 is_class = not isinstance(value, FunctionType)
@@ -471,10 +467,10 @@ class _DefinitionPickler(CallPickler):
         return super().reducer_override(value)
 
     def _warn_if_shared(self, array: Any) -> None:
-        """Do not warn: definitions are sent also if no call uses them."""
+        """Do not warn: definitions are sent even if no call uses them."""
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
-        """Write only the names of the global variables that a function uses. They have their own definitions."""
+        """Refer to the function's globals by name, since each has its own definition."""
         if function.__globals__ is self.main:
             names = tuple(state[1]["__globals__"])
             state[1]["__globals__"] = {}
@@ -483,13 +479,13 @@ class _DefinitionPickler(CallPickler):
 
 
 def _check_cost(value: object, *, is_needed: bool) -> None:
-    """Raise `_TooExpensiveError` if an object is large, or if it may take long to pickle it.
+    """Raise `_TooExpensiveError` if an object is large or may be slow to pickle.
 
     Args:
-        is_needed: whether it belongs to a function or class. Calls contain these completely, however long that takes.
+        is_needed: whether it is part of a function or class, which calls pickle in full however long that takes.
     """
     package = type(value).__module__.partition(".")[0]
-    size_bytes = getattr(value, "nbytes", None)  # numpy has it
+    size_bytes = getattr(value, "nbytes", None)  # NumPy arrays
     if (
         isinstance(value, io.IOBase)  # cloudpickle would read the whole file
         or not (is_needed or package in _CHEAP_PACKAGES or own_places(sys.modules[package]))
@@ -499,7 +495,7 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
 
 
 def dump_definition(value: object) -> tuple[bytes, str] | None:
-    """Return a pickled attribute of ``__main__`` and its stamp; None if it is large or cannot be pickled."""
+    """Return a pickled ``__main__`` attribute and its stamp, or None if it is too expensive or unpicklable."""
     buffer = _LimitedBuffer()
     if type(value) in _LOCKS:
         value = _DeferredCall(_LOCKS[type(value)])
@@ -507,5 +503,5 @@ def dump_definition(value: object) -> tuple[bytes, str] | None:
         _check_cost(value, is_needed=isinstance(value, FunctionType | type))
         _DefinitionPickler(buffer, value).dump(value)
         return buffer.getvalue(), stamp(value)
-    except (Exception, SystemExit):  # pickling runs code of the user's classes, which can raise anything
+    except (Exception, SystemExit):  # custom pickling code can raise anything
         return None

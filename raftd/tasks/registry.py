@@ -1,7 +1,7 @@
-"""Finds the kinds of tasks: the built-in ones, and those in the entry-point group ``raftd.tasks``.
+"""Discovery of task kinds: built-in kinds, and plugins in the ``raftd.tasks`` entry point group.
 
-Importing this module must be cheap, because servers use it to check submissions, and slots use it to find the code of
-their tasks. The built-in kinds need no entry point, so they also work in a checkout that is not installed.
+Servers use this module to validate submissions and slots use it to look up task code, so keep its imports cheap.
+Built-in kinds need no entry point, so they also work from an uninstalled checkout.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ GROUP = "raftd.tasks"
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """The task kinds of this installation.
+    """The installed task kinds.
 
     Attributes:
-        kinds: by name.
-        broken: reasons why entry points are not used, by name: loading failed, or the name is taken.
+        kinds: the usable kinds, by name.
+        broken: the error for each entry point that failed to load or has a conflicting name.
     """
 
     kinds: Mapping[str, TaskKind]
@@ -36,11 +36,11 @@ class Registry:
 
     @property
     def opt_in_kinds(self) -> tuple[str, ...]:
-        """The names of the kinds that a node offers only if it allows them, sorted."""
+        """The sorted names of the kinds that require ``--allow``."""
         return tuple(sorted(name for name, kind in self.kinds.items() if kind.opt_in))
 
     def offered(self, allow: Iterable[str] = ()) -> tuple[str, ...]:
-        """Return the names of the kinds that a node with this ``allow`` list offers, sorted."""
+        """Return the sorted names of the kinds that a node with this ``allow`` list offers."""
         allowed = set(allow)
         return tuple(
             sorted(
@@ -55,10 +55,10 @@ class Registry:
         return {name: kind.stall_timeout_ms for name, kind in self.kinds.items() if kind.stall_timeout_ms}
 
     def check_allowed(self, allow: Iterable[str]) -> None:
-        """Check the names that were given with ``--allow`` when a node was started.
+        """Validate a node's ``--allow`` list.
 
         Raises:
-            ConfigError: a kind does not exist, or every node runs it without ``--allow``.
+            ConfigError: a kind is unknown or is not opt-in.
         """
         known = self.opt_in_kinds
         for name in allow:
@@ -70,11 +70,11 @@ class Registry:
                 )
 
     def not_offered(self, name: str, offered: Iterable[str]) -> UnknownKind:
-        """Return the error for a task of a kind that no node has ever offered.
+        """Build the error for submitting a kind that no node has ever offered.
 
         Args:
-            name: the kind.
-            offered: the kinds that the nodes of the cluster offer.
+            name: the submitted kind.
+            offered: the kinds available in the cluster.
         """
         kind = self.kinds.get(name)
         if kind is not None and not kind.is_installed:
@@ -88,7 +88,7 @@ class Registry:
                 try_=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
             )
         known = sorted({*offered, *self.kinds})
-        import difflib  # not at the top, because slots load this module and never need difflib
+        import difflib  # lazy: slots never need it
 
         matches = difflib.get_close_matches(name, known, n=1)
         suggestion = f"did you mean {matches[0]}? " if matches else ""
@@ -98,7 +98,7 @@ class Registry:
         )
 
     def find(self, name: str) -> TaskKind:
-        """Return the kind of this name. Raises ``UnknownKind`` if there is none, or if it cannot be loaded."""
+        """Look up a kind by name. Raises ``UnknownKind`` if it does not exist or failed to load."""
         kind = self.kinds.get(name)
         if kind is not None:
             return kind
@@ -108,16 +108,16 @@ class Registry:
         )
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
-        """Check a submission.
+        """Validate a submission.
 
         Args:
-            name: the kind.
-            args: its arguments.
-            env: the names of the environment variables that the submitter sets.
+            name: the task kind.
+            args: the task arguments.
+            env: the names of the submitted environment variables.
 
         Raises:
             UnknownKind: as for ``find``.
-            InvalidArguments: the kind refuses the arguments or the variables.
+            InvalidArguments: the kind rejects the arguments or variables.
         """
         kind = self.find(name)
         kind.check_env(env)
@@ -125,13 +125,13 @@ class Registry:
             kind.check(tuple(args))
         except InvalidArguments:
             raise
-        except Exception as error:  # an error in a third-party check must not stop the server
+        except Exception as error:  # a buggy plugin must not crash the server
             raise InvalidArguments(f"{name}: its check failed: {type(error).__name__}: {error}") from error
 
 
 def load() -> Registry:
-    """Load all kinds: the built-in ones, then those of installed packages, which cannot replace built-in ones."""
-    # Not at the top: this import costs milliseconds and megabytes, and slots that run built-in kinds do not need it.
+    """Load the built-in kinds and all plugins. Plugins cannot override built-in kinds."""
+    # Lazy: this import costs milliseconds and megabytes, and built-in kinds do not need it.
     from importlib.metadata import entry_points
 
     kinds = dict(builtin.KINDS)
@@ -147,11 +147,11 @@ def load() -> Registry:
 
 
 def find(name: str) -> TaskKind:
-    """Return one kind without loading others, because slots must start fast. Raises ``UnknownKind``."""
+    """Load a single kind, which keeps slot startup fast. Raises ``UnknownKind``."""
     kinds = dict(builtin.KINDS)
     broken: dict[str, str] = {}
     if name not in kinds:
-        # Not at the top, because this import is slow (see `load`).
+        # Lazy, as in `load`.
         from importlib.metadata import entry_points
 
         for entry in sorted(entry_points(group=GROUP, name=name), key=lambda entry: entry.value):
@@ -163,7 +163,7 @@ def find(name: str) -> TaskKind:
 def _load_into(entry: EntryPoint, kinds: dict[str, TaskKind], broken: dict[str, str]) -> None:
     try:
         kind = entry.load()
-    except (Exception, SystemExit) as error:  # a third-party module must not stop the node
+    except (Exception, SystemExit) as error:  # a broken plugin must not crash the node
         broken[entry.name] = f"{type(error).__name__}: {error}"
         return
     if not isinstance(kind, TaskKind):

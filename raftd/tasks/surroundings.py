@@ -1,12 +1,12 @@
-"""The surroundings of a task's submitter: working directory, environment variables and Python modules.
+"""The runtime environment that a task inherits: working directory, environment variables and Python modules.
 
-The environment can contain secrets, so it must not be in the log or in any answer. The client encrypts the surroundings
-and stores them as a blob. Everybody who has a token of the cluster can read blobs. But the key is only in the record of
-the task (``raftd.scheduler.state.file_names.SURROUNDINGS_VARIABLE``), and no answer contains it.
+Environment variables can hold secrets, so they must not appear in the log or in any response. The client stores the
+runtime environment as a blob, encrypted because any token holder can read blobs. The key exists only in the task record
+(``raftd.scheduler.state.file_names.SURROUNDINGS_VARIABLE``), and no response includes it.
 
-The functions of a program need its own modules, as they were when it called the first function. So on a local cluster,
-this blob also contains their source code, except that of installed modules. Other machines cannot read the directory
-of the program. They get its modules as a second blob, which each interpreter writes to a directory.
+Calls need the program's own modules as they were at its first call. On a local cluster, the same blob therefore
+includes their source, excluding installed packages. Remote nodes cannot read the program's directory, so they receive
+the modules as a second blob, which each interpreter extracts.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from raftd.tasks.context import NotStarted, TaskFailed
 
 
 class Setup(Struct, frozen=True):
-    """What each interpreter of an executor does before its first call.
+    """The initialization that an executor's interpreters run before their first call.
 
     Attributes:
-        source: the main file, which it imports; empty if it must not. Then calls contain the code that they need.
-        initializer: the pickled call of the initializer; empty if there is none.
-        blobs: the digests of the blobs that this call reads, if it is large.
+        source: the main script to import. If empty, calls carry their code by value.
+        initializer: the pickled initializer call, if any.
+        blobs: the digests of the blobs that a large initializer call depends on.
     """
 
     source: bytes = b""
@@ -44,23 +44,23 @@ class Setup(Struct, frozen=True):
 
 
 class MainProgram(Struct):
-    """The main program of the submitter, as its functions see it on the cluster.
+    """A snapshot of the submitter's ``__main__`` module and Python settings.
 
     Attributes:
-        argv: ``sys.argv``, encoded like file names.
+        argv: ``sys.argv``, in the filesystem encoding.
         file: ``__main__.__file__``; empty in an interactive session.
-        module: the name of the module if the program was started with ``python -m``; otherwise empty.
-        options: the options of its interpreter, such as ``("-O", "-X", "dev")``.
-        hash_seed: the value of ``PYTHONHASHSEED`` when it was started; empty if its hashes are random.
+        module: the module name, if started with ``python -m``.
+        options: Python's command-line options, such as ``("-O", "-X", "dev")``.
+        hash_seed: ``PYTHONHASHSEED`` at startup; empty if hashing is randomized.
         executable: ``sys.executable``.
-        definitions: its functions, classes and constants by name, each pickled by itself.
-        recursion_limit: see ``sys.getrecursionlimit``.
-        decimal_context: the pickled ``decimal.getcontext()``, if the program has changed the precision, for example.
-        extensions: modules that the program has imported and that add something to other packages. No function refers
-            to them, so they must be imported first. For example, ``raftctl.joblib`` adds a backend to joblib.
-        stamps: see ``raftd.tasks.pickles.stamp``; those of the definitions, by name.
-        authkey: the secret with which ``multiprocessing`` connects to the managers of the program, if any.
-        setup: what an interpreter of an executor does before its first call.
+        definitions: functions, classes and constants by name, pickled individually.
+        recursion_limit: ``sys.getrecursionlimit()``.
+        decimal_context: the pickled ``decimal.getcontext()``, if the program has customized it.
+        extensions: modules to import up front for their side effects, since no function refers to them. For example,
+            ``raftctl.joblib`` registers a joblib backend.
+        stamps: each definition's fingerprint (``raftd.tasks.pickles.stamp``).
+        authkey: the key for connecting to the program's ``multiprocessing`` managers, if any.
+        setup: the executor's per-interpreter initialization.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -79,26 +79,23 @@ class MainProgram(Struct):
 
 
 class Surroundings(Struct):
-    """What a task gets from its submitter.
+    """A task's runtime environment.
 
     Attributes:
         cwd: the working directory; empty for a private one.
-        cwd_inode: inode of the working directory. A node compares it, because on another machine the same path may be a
-            different directory. 0 if the node uses any directory with this path.
-        cwd_required: whether the task fails if the node does not have this directory.
+        cwd_inode: its inode, since the same path may be a different directory on another machine. 0 skips this check.
+        cwd_required: whether to fail the task if that directory is unavailable.
         env: the environment variables.
-        further_env: further environment variables, for each of several tasks that were submitted together. The record
-            of a task contains its position in this tuple.
-        with_node_env: whether the task also gets the environment variables of its node.
-        path: ``sys.path`` of a Python program.
-        sources: source code of the program's own modules, by path.
-        modules: digest of a blob with the program's own modules (``encode_modules``). It replaces ``path`` and
-            ``sources`` on other machines.
-        main: the main program; None if the task is not a function of a Python program.
-        umask: the umask of the submitter; None if the task gets that of its node.
-        limits: the resource limits of the submitter (``ulimit``), as (soft, hard) by name, such as ``RLIMIT_NOFILE``.
-        version: the version of the client; ``encode`` sets it.
-        encoding: how the submitter encodes the names of files; empty if the task does not share its files.
+        further_env: per-task variables for tasks that were submitted together. Each task record holds its index.
+        with_node_env: whether ``env`` is layered on top of the node's environment.
+        path: the submitter's ``sys.path``.
+        sources: the source of the program's own modules, by path.
+        modules: the digest of a module bundle (``encode_modules``), used remotely instead of ``path`` and ``sources``.
+        main: the main program; None unless the task is a Python call.
+        umask: the submitter's umask; None to keep the node's.
+        limits: the submitter's rlimits, as (soft, hard) pairs by name, such as ``RLIMIT_NOFILE``.
+        version: the client version, set by ``encode``.
+        encoding: the submitter's filesystem encoding; empty if the task does not share its files.
         packages: see ``raftd.tasks.package_versions.imported``; empty if the task uses the submitter's own packages.
     """
 
@@ -120,18 +117,18 @@ class Surroundings(Struct):
 
     @property
     def is_local(self) -> bool:
-        """Whether the submitter is on the machine of the cluster. Only then does it send its whole environment."""
+        """Whether the submitter runs on the cluster's machine. Only then does it send its whole environment."""
         return not self.with_node_env
 
     def recode(self, text: str) -> str:
-        """Return the name or argument that has the same bytes in this process as `text` has in the submitter."""
+        """Transcode a path or argument so that it has the same bytes here as in the submitter."""
         return os.fsdecode(text.encode(self.encoding, "surrogateescape")) if self.encoding else text
 
     def directory(self) -> str | None:
-        """Return the working directory, or None for a private one.
+        """Return the working directory, or None to use a private one.
 
         Raises:
-            TaskFailed: the task requires a directory that this node does not have.
+            TaskFailed: a required directory is unavailable on this node.
         """
         if not self.cwd:
             return None
@@ -140,7 +137,7 @@ class Surroundings(Struct):
             if self.cwd_inode in (0, os.stat(cwd).st_ino) and os.access(cwd, os.X_OK):
                 return cwd
         except OSError:
-            pass  # the directory does not exist here, or this user may not see it
+            pass  # missing or inaccessible on this node
         if self.cwd_required:
             if self.cwd_inode:
                 raise TaskFailed(f"the directory {self.cwd} was deleted or replaced before the task started")
@@ -148,23 +145,23 @@ class Surroundings(Struct):
         return None
 
     def environment(self, node_env: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the environment variables of the task. ``node_env`` are those of its node."""
+        """Return the task's environment variables, given the node's."""
         return node_env | self.env if self.with_node_env else self.env
 
 
 def encode(surroundings: Surroundings) -> bytes:
-    """Return the surroundings as bytes."""
+    """Serialize a runtime environment, tagged with our version."""
     return msgpack.encode(replace(surroundings, version=__version__))
 
 
 class _VersionHeader(Struct):
-    """The part of ``Surroundings`` that every version can read."""
+    """The subset of ``Surroundings`` that every version can decode."""
 
     version: str = ""
 
 
 def _decode(data: bytes) -> Surroundings:
-    """Return the surroundings in these bytes. Raises ``NotStarted`` if another version has written them."""
+    """Deserialize a runtime environment. Raises ``NotStarted`` if it comes from an incompatible version."""
     try:
         return msgpack.decode(data, type=Surroundings)
     except ValidationError as error:
@@ -176,31 +173,28 @@ def _decode(data: bytes) -> Surroundings:
 
 
 def encrypt(surroundings: Surroundings) -> tuple[str, bytes]:
-    """Encrypt the surroundings. Return the key for ``read``, and the content of the blob."""
-    from raftd.tasks import cipher  # not at the top: see there
+    """Serialize and encrypt a runtime environment. Return the key for ``read`` and the blob contents."""
+    from raftd.tasks import cipher  # lazy: expensive to import
 
     return cipher.encrypt(encode(surroundings))
 
 
 FindBlob = Callable[[str], Path]
-"""Returns the path of a blob on this node. The argument is its digest."""
+"""Maps a blob digest to a local path."""
 
 
 def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surroundings | None:
-    """Return the working directory, environment variables and modules that a task's submitter has sent.
+    """Fetch and decrypt a task's runtime environment, or return None if it has none.
 
     Args:
-        variables: the environment variables in the record of the task. ``SURROUNDINGS_VARIABLE`` contains the key of
-            the blob. If the task needs an entry of ``Surroundings.further_env``, a colon and its position follow.
-        digest: the digest of the blob that the submitter has sent; empty if there is none.
-        find_blob: is called if this process has not read the blob before. ``read`` raises its errors.
-
-    Returns:
-        None if the submitter has sent nothing.
+        variables: the environment variables in the task record. ``SURROUNDINGS_VARIABLE`` holds ``KEY``, or
+            ``KEY:INDEX`` with an index into ``Surroundings.further_env``.
+        digest: the blob's digest, if any.
+        find_blob: called on a cache miss. Its errors propagate.
 
     Raises:
         ValueError: the blob or its key is missing.
-        NotStarted: another version of the client has sent the environment, and this version cannot read it.
+        NotStarted: the blob comes from an incompatible client version.
     """
     value = variables.get(SURROUNDINGS_VARIABLE, "")
     if not digest and not value:
@@ -210,11 +204,11 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
             "the environment of the submitter is not in the backup from which this cluster was made"
         )
     key, position = split_surroundings(value)
-    # `_cache` is indexed by the digest and the encryption key. With the digest alone, a task that names the blob of
-    # another task would get the environment of that task without knowing the key.
+    # The cache key must include the encryption key. Otherwise a task could read another task's environment just by
+    # naming its digest.
     runtime = _cache.get((digest, key))
     if runtime is None:
-        from raftd.tasks import cipher  # not at the top: see there
+        from raftd.tasks import cipher  # lazy: expensive to import
 
         runtime = _decode(cipher.decrypt(find_blob(digest).read_bytes(), key))
         if len(_cache) > 1:
@@ -224,13 +218,13 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Surr
 
 
 _cache: dict[tuple[str, str], Surroundings] = {}
-"""The last two ``Surroundings`` that were read, by the digest of the blob and its key."""
+"""The last two runtime environments decoded, by (digest, encryption key)."""
 
 
 @cache
 def _install_dirs() -> tuple[str, ...]:
-    """Return the directories of installed modules and programs."""
-    import sysconfig  # not at the top, because many slots never need it
+    """Return the directories that hold installed modules and scripts."""
+    import sysconfig  # lazy: many slots never need it
 
     libraries = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "scripts")}
     libraries.update(site.getsitepackages(), (site.getusersitepackages(),))
@@ -238,17 +232,17 @@ def _install_dirs() -> tuple[str, ...]:
 
 
 def is_installed(path: str) -> bool:
-    """Return whether a file or directory belongs to the installed modules, and not to the user's program."""
+    """Return whether a path is part of the Python installation rather than the user's program."""
     path = os.path.join(path, "")
     return path.startswith(_install_dirs()) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 OF_PROJECT = ("raftd", "raftctl", "__main__", "__mp_main__")
-"""Modules that never belong to the user's program: those of this project, and main programs."""
+"""Top-level names that never count as user modules."""
 
 
 def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
-    """Return a program's own modules by name. Installed modules and those of this project are left out."""
+    """Return the user's modules by name, excluding installed packages and `OF_PROJECT`."""
     return {
         name: module
         for name, module in list(modules.items())
@@ -257,44 +251,40 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
 
 
 def own_places(module: ModuleType) -> list[str]:
-    """Return where a module of the user's program is: its file, or the directories of a package.
-
-    The list is empty for installed modules.
-    """
-    # Do not use `getattr`: some objects in `sys.modules`, such as `torch.classes`, return something for every name.
+    """Return a user module's file, or a package's directories. The list is empty for installed modules."""
+    # Bypass `__getattr__`: some entries in `sys.modules`, such as `torch.classes`, resolve any name.
     attributes = getattr(module, "__dict__", {})
     path = attributes.get("__path__") or [attributes.get("__file__")]
     return [location for location in path if isinstance(location, str) and not is_installed(location)]
 
 
 def encode_modules(files: Mapping[str, bytes]) -> bytes:
-    """Return the files of a program's modules as the bytes of a blob. Equal files give equal bytes.
+    """Serialize a program's module files into a deterministic bundle.
 
     Args:
-        files: the contents by name. The names are relative to a directory in ``sys.path``.
+        files: file contents by path, relative to a ``sys.path`` entry.
     """
     return msgpack.encode({os.fsencode(name): files[name] for name in sorted(files)})
 
 
 def _write_modules(data: bytes, directory: Path) -> None:
-    """Write the modules from a blob into a directory, unless it has them. An interpreter gets one version of each."""
+    """Extract a module bundle. Existing files are kept, so an interpreter sees only one version of each."""
     for name, content in msgpack.decode(data, type=dict[bytes, bytes]).items():
         path = directory / os.fsdecode(name)
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
-            path.chmod(0o700)  # it may be a program
+            path.chmod(0o700)  # it may be an executable
 
 
 class _Program:
-    """The program whose functions this process runs.
+    """The program whose calls this process runs.
 
     Attributes:
         name: see ``TaskSpec.program``.
-        found: its surroundings; None before the first call of ``enter``.
-        main: its main program.
+        runtime: None until ``enter`` is called.
         modules: see ``Surroundings.modules``.
-        path: its ``sys.path``; None before the first call of ``enter``.
+        path: its ``sys.path``; None until ``enter`` is called.
     """
 
     def __init__(self) -> None:
@@ -307,12 +297,7 @@ class _Program:
         self._base_path: tuple[str, ...] = ()
 
     def set_modules(self, path: Sequence[str], sources: Mapping[str, bytes]) -> None:
-        """Make the modules of the program importable.
-
-        Args:
-            path: ``sys.path`` of the program.
-            sources: see ``Surroundings.sources``.
-        """
+        """Make the program's modules importable. The arguments are as in ``Surroundings``."""
         if self.path is None:
             self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
@@ -324,16 +309,16 @@ class _Program:
 _program = _Program()
 
 SETUP_FAILED = "the executor is broken, because an interpreter cannot be set up"
-"""The executor recognizes the error of its `Setup` by this text."""
+"""The client's executor matches this text to recognize a failed `Setup`."""
 
 
 class _SetupProgress(Struct):
-    """What this process has done of its `Setup`.
+    """The status and side effects of this process's `Setup`.
 
     Attributes:
-        env: the environment variables that the main file and the initializer have set; None until they have succeeded.
-        unset: those that they have removed.
-        cwd: the directory to which they have changed; empty if they have not.
+        env: the variables set by the main script and initializer; None until both have succeeded.
+        unset: the variables that they removed.
+        cwd: the new working directory, if they changed it.
     """
 
     is_running: bool = False
@@ -346,15 +331,15 @@ class _SetupProgress(Struct):
 SETUP = _SetupProgress()
 
 
-class _SourceFinder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB in each slot
-    """Imports the modules of a program from the source code that the program sent."""
+class _SourceFinder:  # not a MetaPathFinder: importlib.abc costs 0.7 MB per slot
+    """An import hook for modules whose source was submitted with the task."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """See ``importlib.abc.MetaPathFinder.find_spec``."""
         spec = PathFinder.find_spec(fullname, path, target)
-        if spec is None and PathFinder in sys.meta_path:  # an editable install can have a finder of its own
+        if spec is None and PathFinder in sys.meta_path:  # editable installs can have their own finders
             others = (
                 finder
                 for finder in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]
@@ -362,21 +347,21 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc takes 0.7 MB in each
             )
             spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
         if spec is None or spec.origin is None or spec.origin not in _program.sources:
-            return None  # Python asks the next finder for the module
+            return None  # defer to the next finder
         spec.loader = _SourceLoader(fullname, spec.origin)
         return spec
 
 
 class _SourceLoader(SourceFileLoader):
-    """Loads a module from the source code that its program sent."""
+    """Loads a module from its submitted source."""
 
     def get_data(self, path: str) -> bytes:
-        """Return the source code of a file as the submitter sent it. If it was not sent, read the file on this node."""
+        """Return the submitted source, falling back to the local file."""
         source = _program.sources.get(path)
         return super().get_data(path) if source is None else source
 
     def path_stats(self, path: str) -> Mapping[str, float]:
-        """Raise OSError, so that Python ignores cached bytecode: it may be of another version of the source."""
+        """Raise OSError to bypass the bytecode cache, which may not match the submitted source."""
         raise OSError(f"the source code of {path} is in memory")
 
 
@@ -388,19 +373,17 @@ def enter(
     program: str = "",
     project: Path | None = None,
 ) -> None:
-    """Prepare this process for the functions of a program: make its modules importable.
+    """Make a program's modules importable in this process.
 
-    Call this before the first call of the program is unpickled, and again if its surroundings have changed. If they
-    have a main program, call ``raftd.tasks.main_program.enter`` next.
+    Call this before unpickling the program's first call, and whenever its runtime environment changes. If that includes
+    a main program, call ``raftd.tasks.main_program.enter`` next.
 
     Args:
-        found: the surroundings of the submitter.
-        directory: is created for modules that were sent as a blob. It belongs to this process.
-        find_blob: is called if there is such a blob. ``enter`` raises its errors.
-        program: the name of the program, as in the record of the task. Functions that its functions submit belong to
-            the same program.
-        project: a copy of the Python project to which the task belongs, if any. Its modules must be in ``sys.path``
-            already. They replace those of the program.
+        directory: a process-private directory for the module bundle, created on demand.
+        find_blob: fetches the module bundle. Its errors propagate.
+        program: ``TaskSpec.program``. Nested calls inherit it.
+        project: a copy of the task's Python project, if any. Its modules must already be on ``sys.path``, and are used
+            instead of the program's.
     """
     _program.name = program
     if runtime is _program.runtime:
@@ -411,18 +394,18 @@ def enter(
             _program.set_modules((str(directory),), {})
             _program.modules = runtime.modules
     elif project is None and (runtime.path, runtime.sources) != (_program.path, _program.sources):
-        # Only after a change, because an initializer may have added a directory to ``sys.path``.
+        # Only on a change, to preserve any ``sys.path`` entries that an initializer added.
         _program.set_modules(runtime.path, runtime.sources)
     _program.runtime = runtime
 
 
 def note_main(main: MainProgram) -> None:
-    """Record the main program that this process has entered (``raftd.tasks.main_program.enter``)."""
+    """Record the main program installed by ``raftd.tasks.main_program.enter``."""
     _program.main = main
 
 
 def entered() -> tuple[str, MainProgram | None]:
-    """Return the name and the main program that this process has entered; an empty name and None in other processes."""
+    """Return the current program's name and main program, or ``("", None)`` outside an interpreter."""
     return _program.name, _program.main
 
 
@@ -434,8 +417,5 @@ os.register_at_fork(after_in_child=_clear_name)
 
 
 def own_path() -> Sequence[str]:
-    """Return the directories from which the user's program can import modules.
-
-    In a task, these are the directories in ``sys.path`` of the program that submitted it.
-    """
+    """Return the user program's module search path. Inside a task, this is the submitter's ``sys.path``."""
     return sys.path if _program.path is None else _program.path

@@ -1,4 +1,4 @@
-"""A slot for tests of task kinds: runs a kind in the calling process, without a node."""
+"""A test harness that runs task kinds in-process, without a node."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from raftd.tasks.kind import Result, TaskKind
 class LocalSlot:
     """Runs task kinds and records their progress.
 
-    It tests the function of a kind and its check of the arguments. It does not start a process, capture output or apply
+    It exercises a kind's function and argument validation, but does not start a process, capture output or apply
     limits.
 
     Args:
-        directory: for working directories and blobs; created if necessary.
-        stop_at: the progress at which to cancel the task, from 0 to 1; None to let it run to its end.
+        directory: holds working directories and blobs; created if necessary.
+        stop_at: the progress, from 0 to 1, at which to cancel the task; None to run it to completion.
 
     Attributes:
-        progressed: fraction and message of each progress report, in order.
-        output_files: the digests of the files that the last task has returned, by name.
+        progressed: the (fraction, message) of each progress report, in order.
+        output_files: the digests of the last task's output files, by name.
     """
 
     def __init__(self, directory: Path, *, stop_at: float | None = None) -> None:
@@ -45,13 +45,13 @@ class LocalSlot:
         array_index: int | None = None,
         files: Mapping[str, Path] | None = None,
     ) -> Result:
-        """Check the arguments, then run the task. Return its result, or raise its exception.
+        """Validate the arguments, run the task and return its result. Its exceptions propagate.
 
         Args:
-            files: the input files of the task, by name.
+            files: the task's input files, by name.
 
         Raises:
-            ValueError: the kind is a program, which only a node can run.
+            ValueError: the kind runs an external program, which requires a node.
         """
         if kind.program is not None:
             raise ValueError(
@@ -81,14 +81,14 @@ class LocalSlot:
             os.chdir(previous_cwd)
 
     def blob(self, digest: str) -> bytes:
-        """Return the bytes of a stored blob."""
+        """Return a stored blob's contents."""
         return self.fetch_blob(digest).read_bytes()
 
     def put(self, data: bytes) -> str:
-        """Store a blob for a task, and return its digest."""
+        """Store an input blob and return its digest."""
         return self.store_blob(data)
 
-    # --- methods that a context calls (raftd.tasks.context.Link) ------------------------------------------------------
+    # --- raftd.tasks.context.Link -------------------------------------------------------------------------------------
 
     def progress(self, fraction: float, message: str) -> None:
         """Record progress, and cancel the task if it has reached ``stop_at``."""
@@ -98,7 +98,7 @@ class LocalSlot:
             raise TaskCancelled("the attempt was stopped")
 
     def fetch_blob(self, digest: str) -> Path:
-        """Return the file of a blob."""
+        """Return a stored blob's path."""
         path = self._directory / f"{digest}.blob"
         if not path.is_file():
             raise OSError(f"blob {digest} does not exist")
@@ -112,7 +112,7 @@ class LocalSlot:
         return digest
 
     def make_workdir(self) -> Path:
-        """Create a directory for this run. It is not removed, so that a test can look at it."""
+        """Create a directory for this run. It is kept so that the test can inspect it."""
         workdir = self._directory / f"run-{self._runs}"
         workdir.mkdir()
         return workdir.absolute()

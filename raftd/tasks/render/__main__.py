@@ -1,8 +1,8 @@
-"""Render a reference picture: all tiles of a frame, one after the other, in this process, with the seeds of the tasks.
+"""Render a reference image in a single process, for comparison with a cluster's output.
 
-``python -m raftd.tasks.render --out FILE [--bundle ZIP] [options of a frame]`` writes the tiles in order into one file,
-in the same format as the tasks' results. It uses no cluster, so a picture from a cluster can be compared with it.
-``raftctl render --assemble FILE`` turns the file into an image, with the same code as for tiles from a cluster.
+``python -m raftd.tasks.render --out FILE [--bundle ZIP] [frame options]`` renders the tiles in order, with the same
+seeds and format as the tasks, and concatenates them. ``raftctl render --assemble FILE`` converts the file to an image
+using the same code as for a cluster's tiles.
 """
 
 from __future__ import annotations
@@ -20,14 +20,13 @@ from raftd.tasks.render.tile import TileRenderer
 
 
 def render_frame(frame: FrameSpec, bundle_file: Path | None = None) -> Iterator[bytes]:
-    """Yield every tile of a frame, in order, rendered in this process.
+    """Render and yield a frame's tiles in order.
 
     Args:
-        frame: the frame.
-        bundle_file: the scene bundle, if the frame's scene is one.
+        bundle_file: the scene bundle, if the frame uses one.
 
     Raises:
-        InvalidRequest: the scene is invalid, or it is a bundle and no matching file was given.
+        InvalidRequest: the scene is invalid, or the bundle is missing or does not match its digest.
     """
     renderer = TileRenderer()
     with tempfile.TemporaryDirectory(prefix="raftd-reference-") as scratch:
@@ -42,7 +41,7 @@ def render_frame(frame: FrameSpec, bundle_file: Path | None = None) -> Iterator[
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command line (see the top of this file). Return 2 for invalid arguments, 1 for other failures, else 0."""
+    """Run the CLI. Return 0 on success, 2 for invalid arguments and 1 for other failures."""
     try:
         out, bundle_file, rest = _split_options(argv)
         if bundle_file is not None:

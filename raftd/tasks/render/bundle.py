@@ -1,15 +1,14 @@
-"""Scene bundles of users: unpack an untrusted zip file, and adapt its scene to a frame.
+"""User scene bundles: extracting an untrusted zip file and adapting its scene to a frame.
 
-A bundle is a zip file with ``scene.xml`` at its root, and all files that the XML refers to. ``raftctl`` creates them,
-but any client can submit anything, so everything is checked here. ``unpack`` refuses paths outside of the directory,
-links, zip bombs, and files that are not scene data. ``prepare`` refuses XML that refers to files outside of the bundle,
-or to plugins that Mitsuba does not ship. It also replaces the scene's film, sampler and block size by those of the
-frame. ``raftctl.commands.render.differences`` tells the user what this changes in the picture.
+A bundle contains ``scene.xml`` at its root, plus every file that the XML references. ``raftctl`` creates bundles, but
+any client can submit one, so all validation happens here. ``unpack`` rejects path traversal, links, zip bombs and files
+other than scene data. ``prepare`` rejects references to external files or to plugins that Mitsuba does not ship, and
+overrides the scene's film, sampler and block size. ``raftctl.commands.render.differences`` tells the user how that
+affects the image.
 
-A Mitsuba plugin is native code, and Mitsuba looks for ``plugins/NAME.so`` beside the scene before it looks in its own
-installation. Three rules keep a scene from running code on a node. Each of them is sufficient: a bundle cannot contain
-a shared library, a type must be the name of a plugin that the installed Mitsuba ships, and the XML file that Mitsuba
-loads is in a directory that contains only XML.
+Mitsuba plugins are native code, and Mitsuba searches for ``plugins/NAME.so`` next to the scene before its own
+installation. Three independent defences each prevent code execution: a bundle cannot contain a shared library, every
+type must name a plugin shipped with Mitsuba, and the scene is loaded from a directory that contains only XML.
 """
 
 from __future__ import annotations
@@ -59,37 +58,33 @@ DATA_SUFFIXES: Final = frozenset(
         ".spd",
     ]
 )
-"""All files that Mitsuba's plugins read: XML, images, meshes, volumes, curves, measured materials and spectra."""
+"""The file types that Mitsuba's plugins read: XML, images, meshes, volumes, curves, measured materials and spectra."""
 
 _EXECUTABLE_MAGIC: Final = tuple(
     bytes.fromhex(magic)
     for magic in ["7f454c46", "4d5a", "feedface", "feedfacf", "cefaedfe", "cffaedfe", "cafebabe"]
 )
-"""The first bytes of programs and shared libraries: ELF (Linux), MZ (Windows), Mach-O (macOS)."""
+"""Magic numbers of executables and shared libraries: ELF (Linux), MZ (Windows) and Mach-O (macOS)."""
 
 _UNSAFE_PLUGINS: Final = frozenset({"blender"})
-"""Plugins that Mitsuba ships but a scene must not use: ``blender`` reads memory at addresses from the scene."""
+"""Shipped plugins that scenes must not use. ``blender`` dereferences memory addresses taken from the scene."""
 
 INTEGRATORS: Final = frozenset({"depth", "direct", "path", "volpath", "volpathmis"})
-"""The rendering algorithms of Mitsuba (*integrators*) that a scene may use.
-
-Some of the others cannot render a single tile with the same result every time. Some return other channels than red,
-green and blue.
-"""
+"""The allowed integrators (rendering algorithms). The others are not deterministic per tile or do not output RGB."""
 
 SENSORS: Final = frozenset({"orthographic", "perspective", "thinlens"})
 
 _NONDETERMINISTIC: Final = frozenset({"block_size", "samples_per_pass", "timeout"})
-"""Settings of an integrator that would make pixels depend on time or on the division into tiles."""
+"""Integrator settings that would make pixels depend on timing or tiling."""
 
 _CHUNK_BYTES: Final = 1 << 20
 
 
 def unpack(archive: Path | BinaryIO, into: Path) -> Path:
-    """Unpack a bundle into a new directory, and return that directory.
+    """Extract a bundle into a new directory and return that directory.
 
     Raises:
-        InvalidRequest: the file is not a zip file, or one of its entries is unsafe or over a limit.
+        InvalidRequest: the file is not a zip archive, or an entry is unsafe or exceeds a limit.
     """
     into.mkdir(parents=True)
     try:
@@ -101,8 +96,8 @@ def unpack(archive: Path | BinaryIO, into: Path) -> Path:
                 if not entry.is_dir():
                     budget -= _extract(bundle, entry, into, budget)
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
-        # zipfile raises RuntimeError for an encrypted entry, a subclass of it for an unknown compression, and
-        # UnicodeDecodeError, which is a ValueError, for a name that is not valid UTF-8.
+        # zipfile raises RuntimeError for encrypted entries and unknown compression methods, and UnicodeDecodeError (a
+        # ValueError) for names that are not UTF-8.
         raise InvalidRequest(f"the scene bundle cannot be unpacked: {error}") from error
     return into
 
@@ -129,7 +124,7 @@ def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
             raise InvalidRequest(
                 f"the scene bundle has a file that is not scene data: {name!r}", try_=_one_of(DATA_SUFFIXES)
             )
-        # Compare without case: on some file systems, one of two names that differ only in case replaces the other.
+        # Names that differ only in case collide on case-insensitive filesystems.
         if str(path).casefold() in seen:
             raise InvalidRequest(f"the scene bundle has two entries with one path: {name!r}")
         seen.add(str(path).casefold())
@@ -138,7 +133,7 @@ def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
 
 
 def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget: int) -> int:
-    """Write one file and return its real size. The size in the zip entry is not trusted."""
+    """Extract one file and return its actual size. The declared size is not trusted."""
     target = into.joinpath(*PurePosixPath(entry.filename).parts)
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -161,24 +156,23 @@ def _extract(bundle: zipfile.ZipFile, entry: zipfile.ZipInfo, into: Path, budget
 
 
 def read_scene(directory: Path) -> list[ET.Element]:
-    """Return the elements of an unpacked bundle as Mitsuba reads them, for ``check_scene``. Raises like ``prepare``."""
+    """Return an extracted bundle's elements in load order, for ``check_scene``. See ``prepare`` for errors."""
     return _SceneParser(directory.resolve()).elements
 
 
 def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
-    """Check the XML of an unpacked bundle and adapt it to a frame.
+    """Validate an extracted bundle's XML and adapt it to a frame.
 
     Args:
-        directory: the result of ``unpack``; the adapted XML is written to a new directory beside it.
-        width, height: the size of the whole frame, in pixels.
-        block_size: side of the renderer's blocks, in pixels.
+        directory: the result of ``unpack``. The adapted XML is written to a new sibling directory.
+        width, height: the frame size in pixels.
+        block_size: the renderer's block size in pixels.
 
     Returns:
         The XML file to load.
 
     Raises:
-        InvalidRequest: the XML is malformed, refers to a file outside of the bundle or to a plugin that Mitsuba does
-            not ship, or cannot be rendered in tiles.
+        InvalidRequest: the XML is malformed, references an external file or unknown plugin, or cannot be tiled.
     """
     parser = _SceneParser(directory.resolve())
     check_scene(parser.elements)
@@ -194,7 +188,7 @@ def prepare(directory: Path, width: int, height: int, block_size: int) -> Path:
 
 
 def check_scene(elements: Sequence[ET.Element]) -> None:
-    """Raise InvalidRequest if a scene needs a plugin that Mitsuba does not ship, or cannot be rendered in tiles."""
+    """Raise ``InvalidRequest`` if a scene uses an unknown plugin or cannot be rendered in tiles."""
     for tag, label, kinds in (("sensor", "a sensor", SENSORS), ("integrator", "an integrator", INTEGRATORS)):
         for element in elements:
             if element.tag == tag and (kind := element.get("type", "")) not in kinds:
@@ -210,17 +204,17 @@ def check_scene(elements: Sequence[ET.Element]) -> None:
 
 
 class _SceneParser:
-    """``scene.xml`` and the files that it includes, with checked absolute file names and without parameters.
+    """Parses ``scene.xml`` and its includes, expanding parameters and resolving file names to safe absolute paths.
 
-    Parameters (``$name``) are replaced here and not by Mitsuba, so that Mitsuba gets exactly what was checked.
+    We expand parameters (``$name``) ourselves, so that Mitsuba loads exactly what was validated.
 
     Args:
-        root: the unpacked bundle.
+        root: the extracted bundle.
 
     Attributes:
-        fitted: the directory for the changed documents. Mitsuba loads these, and not those in ``root``.
+        output_dir: the directory for the rewritten documents, which Mitsuba loads instead of the originals.
         trees: the parsed documents, by their path in ``output_dir``.
-        elements: the elements of all documents, in the order in which Mitsuba reads them.
+        elements: the elements of all documents, in Mitsuba's load order.
     """
 
     def __init__(self, root: Path) -> None:
@@ -229,8 +223,7 @@ class _SceneParser:
         self.elements: list[ET.Element] = []
         self._root = root
         self._parameters: dict[str, str] = {}
-        # How much longer the XML may become when parameters are replaced. Without a limit, nested parameters could make
-        # it grow exponentially.
+        # In characters. Without a budget, nested parameters could expand exponentially.
         self._expansion_budget = MAX_XML_BYTES
         self.read(ROOT_NAME)
 
@@ -239,10 +232,10 @@ class _SceneParser:
         return [element for element in self.elements if element.tag == tag]
 
     def read(self, name: str, depth: int = 0) -> Path:
-        """Read and check a document of the bundle, and the documents that it includes.
+        """Parse and validate a document and, recursively, its includes.
 
         Returns:
-            The path from which Mitsuba will load the checked document. The caller writes it to this path.
+            The path to which the caller must write the document for Mitsuba.
         """
         source = self._root / name
         target = self.output_dir / name
@@ -251,8 +244,7 @@ class _SceneParser:
         if depth > MAX_INCLUDE_DEPTH:
             raise InvalidRequest(f"the scene's includes are nested deeper than {MAX_INCLUDE_DEPTH}")
         tree = self.trees[target] = _parse(source)
-        # Visit the elements in document order, like Mitsuba. A <default> element defines a parameter for all elements
-        # that follow, and for the files that these elements include.
+        # Use document order, like Mitsuba: a <default> applies to all later elements and the files they include.
         for element in tree.iter():
             self.elements.append(element)
             for attribute, value in element.attrib.items():
@@ -270,7 +262,7 @@ class _SceneParser:
         return target
 
     def _replace_parameters(self, source: Path, text: str) -> str:
-        # Begin with the longest name: $sample must not replace a part of $samples.
+        # Longest name first, so that $sample does not match inside $samples.
         for name in sorted(self._parameters, key=len, reverse=True):
             count = text.count(f"${name}")
             self._expansion_budget -= count * len(self._parameters[name])
@@ -297,13 +289,12 @@ def _parse(path: Path) -> ET.Element:
 
 class _Builder(ET.TreeBuilder):
     def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
-        # Scenes need no document type. A document type can declare entities, which make a small file expand to a large
-        # one.
+        # Scenes need no DTD, and allowing one would enable entity expansion attacks.
         raise InvalidRequest("the scene declares a document type")
 
 
 def filename_attribute(element: ET.Element) -> str | None:
-    """Return the attribute with the file name that an element refers to, or None."""
+    """Return the name of the attribute that holds an element's file reference, if any."""
     if "filename" in element.attrib:
         return "filename"
     if element.tag == "string" and element.get("name", "").endswith("filename"):
@@ -333,7 +324,7 @@ def _check_plugins(elements: Sequence[ET.Element]) -> None:
                 "this name for scenes",
                 try_=f'type="{matches[0]}"' if matches else "",
             )
-        # Mitsuba uses the name of a material as part of the path of its data file.
+        # Mitsuba interpolates the material name into a data file path.
         if element.get("name") == "material" and set(element.get("value", "")) & set("/\\"):
             raise InvalidRequest(
                 f"the name of a material must not be a path: {element.get('value', '')[:80]!r}"
@@ -342,8 +333,8 @@ def _check_plugins(elements: Sequence[ET.Element]) -> None:
 
 @functools.cache
 def _shipped_plugins() -> frozenset[str]:
-    """Return the plugins of the installed Mitsuba that a scene may use."""
-    # Find the package without importing it. After an import, importlib.util.find_spec does not know its location.
+    """Return the installed Mitsuba plugins that a scene may use."""
+    # Locate the package without importing it. importlib.util.find_spec loses the location once it is imported.
     spec = PathFinder.find_spec("mitsuba")
     roots = spec.submodule_search_locations if spec is not None else None
     files = [file for root in roots or () for file in Path(root, "plugins").glob("*.*")]

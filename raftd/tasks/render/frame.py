@@ -1,14 +1,13 @@
-"""A frame, its division into tiles, and the arguments of ``render-tile``.
+"""Frame geometry, tiling and argument parsing for ``render-tile``.
 
-The leader calls these functions for every submitted ``render-tile``. So they use no Mitsuba, files or clocks, and this
-module imports little.
+The leader runs this code for every submitted tile, so it uses no Mitsuba, files or clocks, and imports little.
 
-The arguments have the form of a command line::
+Argument syntax::
 
     N [--width W] [--height H] [--samples S] [--tiles 8x8] [--seed K] [--scene spheres|blob:DIGEST]
 
-Tiles are numbered row by row from 0. Column ``c`` begins at pixel ``c * width // tiles_x``, and rows work the same way.
-So the sizes of tiles differ by at most one pixel in each direction, and every pixel is in exactly one tile.
+Tiles are numbered from 0 in row-major order. Column ``c`` starts at pixel ``c * width // tiles_x``, and likewise for
+rows, so the tiles partition the frame and differ in size by at most one pixel per dimension.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ MAX_SAMPLES: Final = 65_536
 MAX_SEED: Final = 2**32 - 1
 MAX_TILE_COUNT: Final = 65_536
 MAX_TILE_PIXELS: Final = 2048 * 2048
-"""A tile is one blob, and several copies of it are in memory while it is rendered. 4 Mi pixels are 48 MiB."""
+"""4 Mi pixels, or 48 MiB. A tile is a single blob, and rendering holds several copies of it in memory."""
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 _GRID = re.compile(r"([0-9]{1,6})[xX]([0-9]{1,6})")
@@ -51,14 +50,14 @@ class TileRect:
 
 @dataclass(frozen=True, slots=True)
 class FrameSpec:
-    """Everything that determines the pixels of a frame.
+    """Everything that determines a frame's pixels.
 
     Attributes:
-        width, height: size in pixels.
-        tiles_x, tiles_y: columns and rows of tiles; at most the number of pixels.
+        width, height: the size in pixels.
+        tiles_x, tiles_y: the number of tile columns and rows, at most ``width`` and ``height``.
         samples: camera rays per pixel.
-        seed: determines the random spheres and the noise of every tile.
-        scene: ``spheres``, or ``blob:DIGEST`` of a scene bundle.
+        seed: seeds the random spheres and each tile's sampler.
+        scene: ``spheres``, or ``blob:DIGEST`` for a scene bundle.
 
     Raises:
         InvalidArguments: a value is out of range.
@@ -91,12 +90,12 @@ class FrameSpec:
 
     @property
     def scene_digest(self) -> str | None:
-        """The digest of the scene bundle in the blob store; None for the built-in scene."""
+        """The scene bundle's blob digest, or None for the built-in scene."""
         match = _BLOB.fullmatch(self.scene)
         return match.group(1) if match else None
 
     def tile_rect(self, index: int) -> TileRect:
-        """Return the pixels of a tile. Raises ``InvalidArguments`` if the frame does not have this tile."""
+        """Return a tile's bounds. Raises ``InvalidArguments`` if the index is out of range."""
         if not 0 <= index < self.tile_count:
             raise InvalidArguments(
                 f"tile {index} is outside the frame: {self.tiles_x}x{self.tiles_y} tiles are numbered 0 to "
@@ -108,7 +107,7 @@ class FrameSpec:
         return TileRect(left, top, right - left, bottom - top)
 
     def digest(self) -> bytes:
-        """Return a SHA-256 of all fields. Two tiles belong to one picture if and only if their digests are equal."""
+        """Return a SHA-256 of all fields, which identifies the image that a tile belongs to."""
         fields = (
             f"raftd-frame 1 {self.width}x{self.height} {self.tiles_x}x{self.tiles_y}"
             f" samples={self.samples} seed={self.seed} scene={self.scene}"
@@ -116,20 +115,20 @@ class FrameSpec:
         return _sha256(fields.encode())
 
     def tile_seed(self, index: int) -> int:
-        """Return the renderer's 32-bit seed for a tile: a hash, so that neighbouring tiles have different noise."""
+        """Return a tile's 32-bit sampler seed, hashed to decorrelate the noise in adjacent tiles."""
         material = self.digest() + index.to_bytes(4, "big")
         return int.from_bytes(_sha256(material)[:4], "big")
 
 
 def _sha256(data: bytes) -> bytes:
-    import hashlib  # not at the top: every slot loads this module, but few slots render
+    import hashlib  # lazy: every slot loads this module, but few render
 
     return hashlib.sha256(data).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class TileRequest:
-    """One tile of one frame. Raises ``InvalidArguments`` if the frame does not have this tile."""
+    """One tile of a frame. Raises ``InvalidArguments`` if the index is out of range."""
 
     frame: FrameSpec
     tile: int
@@ -139,20 +138,20 @@ class TileRequest:
 
     @property
     def rect(self) -> TileRect:
-        """The pixels of this tile."""
+        """The tile's bounds."""
         return self.frame.tile_rect(self.tile)
 
     @property
     def seed(self) -> int:
-        """The renderer's seed for this tile."""
+        """The tile's sampler seed."""
         return self.frame.tile_seed(self.tile)
 
 
 def parse_args(args: Sequence[str]) -> TileRequest:
-    """Parse the arguments of ``render-tile``.
+    """Parse ``render-tile`` arguments.
 
     Raises:
-        InvalidArguments: an argument is missing, unknown, given twice, malformed or out of range.
+        InvalidArguments: an argument is missing, unknown, repeated, malformed or out of range.
     """
     options, positional = _split(args)
     if not positional:
@@ -164,11 +163,7 @@ def parse_args(args: Sequence[str]) -> TileRequest:
 
 
 def parse_frame_args(args: Sequence[str]) -> FrameSpec:
-    """Parse the options of a whole frame: the same as for ``parse_args``, without a tile number.
-
-    Raises:
-        InvalidArguments: as for ``parse_args``.
-    """
+    """Like ``parse_args``, but for a whole frame, without a tile number."""
     options, positional = _split(args)
     if positional:
         raise InvalidArguments(f"a frame takes options only, got {_quote(positional[0])}")
@@ -176,7 +171,7 @@ def parse_frame_args(args: Sequence[str]) -> FrameSpec:
 
 
 def check(args: Sequence[str]) -> None:
-    """Refuse invalid arguments when a task of the kind ``render-tile`` is submitted. Raises ``InvalidArguments``."""
+    """Validate ``render-tile`` arguments at submission. Raises ``InvalidArguments``."""
     parse_args(args)
 
 
@@ -236,7 +231,7 @@ def _check_grid(frame: FrameSpec) -> None:
         raise InvalidArguments(
             f"{grid}: {frame.tile_count} tiles are too many, the limit is {MAX_TILE_COUNT}"
         )
-    # Size of the largest tile: a side that does not divide evenly is rounded up.
+    # Ceiling division gives the largest tile's dimensions.
     largest = -(-frame.width // frame.tiles_x) * -(-frame.height // frame.tiles_y)
     if largest > MAX_TILE_PIXELS:
         raise InvalidArguments(
@@ -261,5 +256,5 @@ def _check_range(name: str, value: int, low: int, high: int, unit: str) -> None:
 
 
 def _quote(text: str) -> str:
-    """Return the quoted text, shortened for an error of one line."""
+    """Quote and truncate a value for a one-line error message."""
     return repr(text if len(text) <= 80 else text[:77] + "...")

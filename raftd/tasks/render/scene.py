@@ -1,11 +1,11 @@
-"""The built-in scene: a random field of small spheres with three big ones, under an evening sky.
+"""The built-in scene: a random field of small spheres and three large ones under an evening sky.
 
-This module only creates plain data, a nested ``dict`` that Mitsuba loads, so that it can be read and tested without a
-renderer. The field depends only on its seed: ``random.Random(seed).random()`` is the only generator whose sequence
-Python promises not to change. No clock and no order of a set is involved.
+The scene is plain data, a nested ``dict`` for Mitsuba, so it can be inspected and tested without a renderer. It depends
+only on the seed, never on clocks or set order. All randomness comes from ``random.Random(seed).random()``, the only
+sequence that Python guarantees to keep stable.
 
-The composition (a 22 x 22 jittered grid, glass, matt and metal in the middle, a long lens close to the ground) follows
-P. Shirley, "Ray Tracing in One Weekend", section 13. Unlike there, no two spheres overlap, and there are always 485.
+The composition (a 22 x 22 jittered grid; glass, matt and metal in the middle; a long lens close to the ground) follows
+P. Shirley, "Ray Tracing in One Weekend", section 13, except that spheres never overlap and there are always 485.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 SceneDict = dict[str, Any]
-"""The argument of Mitsuba's ``load_dict``: nested dictionaries of numbers, text and lists."""
+"""Input for Mitsuba's ``load_dict``: nested dicts of numbers, strings and lists."""
 
 MAX_DEPTH: Final = 16
-"""The maximum number of bounces. Glass spheres in front of glass spheres need more than a matt scene."""
+"""The maximum number of bounces. Glass seen through glass needs more than a diffuse scene."""
 
 GRID: Final = range(-11, 11)
 SMALL_RADIUS: Final = 0.2
 BIG_CENTRES: Final = (-4.0, 0.0, 4.0)
 RESERVED_CELLS: Final = ((-4, 0), (0, 0), (4, 0))
-"""The cells of the grid that the big spheres fill. The other 22 * 22 - 3 cells contain one small sphere each."""
+"""The grid cells occupied by the large spheres. Each of the other 22 * 22 - 3 cells holds one small sphere."""
 
 SKY_WIDTH: Final = 256
 SKY_HEIGHT: Final = 128
@@ -44,7 +44,7 @@ _SUN_SHARPNESS: Final = 160.0
 
 @dataclass(frozen=True, slots=True)
 class Sphere:
-    """One sphere: its position, its size, and its material (a Mitsuba BSDF)."""
+    """A sphere and its material, a Mitsuba BSDF."""
 
     centre: Point
     radius: float
@@ -52,7 +52,7 @@ class Sphere:
 
 
 def spheres(seed: int) -> Iterator[Sphere]:
-    """Yield the ground, 481 small spheres and the three big ones, always in the same order."""
+    """Yield the ground, 481 small spheres and three large ones, in a fixed order."""
     draw = random.Random(seed).random
     yield Sphere((0.0, -1000.0, 0.0), 1000.0, _matt((0.50, 0.47, 0.43)))
     for column in GRID:
@@ -67,7 +67,7 @@ def spheres(seed: int) -> Iterator[Sphere]:
 
 
 def scene_dict(seed: int) -> SceneDict:
-    """Return the scene without camera and sky, as an argument for Mitsuba's ``load_dict``."""
+    """Return the scene description, excluding the camera and sky."""
     scene: SceneDict = {"type": "scene"}
     for number, sphere in enumerate(spheres(seed)):
         scene[f"ball_{number:03}"] = {
@@ -83,7 +83,7 @@ def camera_dict(look_at: Any) -> SceneDict:
     """Return the camera without its film: a long lens with depth of field, focused on the metal sphere.
 
     Args:
-        look_at: the camera's transform, created by the renderer from ``CAMERA_ORIGIN`` and ``CAMERA_TARGET``.
+        look_at: the camera transform, which the renderer builds from ``CAMERA_ORIGIN`` and ``CAMERA_TARGET``.
     """
     return {
         "type": "thinlens",
@@ -100,11 +100,11 @@ CAMERA_TARGET: Final = (0.0, 0.35, 0.0)
 
 
 def sky_row(row: int) -> list[float]:
-    """Return one row of the latitude-longitude sky, from the zenith (row 0) down: ``SKY_WIDTH`` linear RGB pixels."""
+    """Return one row of the latitude-longitude sky map as ``SKY_WIDTH`` linear RGB pixels. Row 0 is the zenith."""
     theta = (row + 0.5) / SKY_HEIGHT * math.pi
     up, around = math.cos(theta), math.sin(theta)
     height = max(up, 0.0) ** 0.36
-    # The ground hides the sky below this height. Light there would only cost rays.
+    # The ground occludes the sky below this height, so light there would only waste samples.
     intensity = 1.0 if up > -0.1 else 0.02
     red, green, blue = (
         intensity * (low + (high - low) * height) for low, high in zip(_HORIZON, _ZENITH, strict=True)
@@ -128,19 +128,19 @@ def _sun_glow(direction: Point) -> float:
 
 
 def _place(draw: Any, column: int, row: int) -> tuple[float, float]:
-    """Return a random position for a small sphere in a cell of the grid. There it touches no other sphere."""
+    """Rejection-sample a position in a grid cell where a small sphere touches no other."""
     while True:
-        # The cell has the width 1. Keep the centre 0.2 away from its edges, so that a sphere of radius 0.2 fits.
+        # Cells are 1 unit wide. Keep a margin of one radius (0.2) on each side.
         x, z = column + 0.2 + 0.6 * draw(), row + 0.2 + 0.6 * draw()
         clearance = min(math.hypot(x - centre, z) for centre in BIG_CENTRES)
-        # Spheres of radius 1 and 0.2 that lie on the ground touch if the horizontal distance of their centres is
-        # sqrt(1.2^2 - 0.8^2) = 0.894. Leave a small gap.
+        # Resting on the ground, spheres of radius 1 and 0.2 touch at a horizontal distance of sqrt(1.2^2 - 0.8^2) =
+        # 0.894. Leave a small gap.
         if clearance > 0.95:
             return x, z
 
 
 def _resting_height(x: float, z: float) -> float:
-    """Return the height at which a small sphere lies on the ground. The ground is itself a sphere, of radius 1000."""
+    """Return the centre height of a small sphere resting on the ground, itself a sphere of radius 1000."""
     return math.sqrt((1000.0 + SMALL_RADIUS) ** 2 - x * x - z * z) - 1000.0
 
 

@@ -1,34 +1,33 @@
-"""One tile: how Mitsuba renders it, and the format of the result.
+"""Tile rendering with Mitsuba, and the binary tile format.
 
-The format, version 1; integers are unsigned, 32 bits, little-endian. ``raftctl.commands.render.picture`` reads it:
+Format version 1, as read by ``raftctl.commands.render.picture``. Integers are little-endian uint32:
 
 ======  ====  ==========================================================================
 offset  size  field
 ======  ====  ==========================================================================
 0       8     ``RAFTTILE``
-8       4     version of the format, 1
-12      8     width and height of the frame, in pixels
-20      8     number of tiles of the frame, and the number of this one
-28      16    x, y, width and height of this tile in the frame, in pixels
-44      32    digest of the frame: equal for tiles that belong to one picture
+8       4     format version, 1
+12      8     frame width and height, in pixels
+20      8     tile count and tile index
+28      16    tile x, y, width and height, in pixels
+44      32    frame digest, shared by all tiles of an image
 76      ...   width * height pixels, row by row: linear red, green, blue as float32
 ======  ====  ==========================================================================
 
-It contains no time and no node name, so equal requests produce equal bytes. The length of a tile follows from its
-header, so a file of several tiles is their concatenation.
+A tile has no timestamp or node name, so identical requests produce identical bytes. The header determines its length,
+so tiles can be concatenated into one file.
 
-The pixels depend only on the request, because of these settings:
+Three settings make rendering deterministic:
 
-- Blocks have a fixed size. Mitsuba cuts a crop into blocks and seeds each block by its number. By default their size
-  would depend on the number of threads.
-- A box filter: no pixel depends on pixels outside of its tile.
-- The independent sampler, with a new seed for every render: no tile influences the next one.
+- A fixed block size. Mitsuba splits a crop into blocks and seeds each by its index, and the default size depends on
+  the thread count.
+- A box filter, so that no pixel depends on a neighbouring tile.
+- The independent sampler, reseeded for every render, so that no tile affects the next.
 
-The bytes are equal between processes with the same version of Mitsuba and the same type of CPU. Mitsuba's ray tracing
-kernel uses the widest vector instructions of the CPU.
+Output is bit-identical only for the same Mitsuba version and CPU type, because the ray tracing kernel uses the widest
+available vector instructions.
 
-Mitsuba is imported when the first scene is loaded, not with this module, so a slot that renders nothing does not pay
-for it.
+Mitsuba is imported when the first scene is loaded, so slots that never render do not pay for it.
 """
 
 from __future__ import annotations
@@ -52,50 +51,47 @@ FORMAT_VERSION: Final = 1
 HEADER: Final = struct.Struct("<8s9I32s")
 
 SCENE_CACHE_SIZE: Final = 2
-"""How many scenes a slot keeps in memory. It usually renders tiles of one frame, and sometimes of two in turn."""
+"""Scenes cached per slot. A slot usually renders one frame's tiles, and occasionally interleaves two frames."""
 
 UnpackBundle = Callable[[str], Path]
-"""Unpacks the bundle with this BLAKE3 into a new directory and returns the directory."""
+"""Extracts the bundle with the given digest into a new directory and returns that directory."""
 
 VARIANT: Final = "scalar_rgb"
 BLOCK_SIZE_PIXELS: Final = 16
 CHANNELS: Final = 3
 
 _RENDERING_THREADS: Final = 0
-"""The argument of ``drjit.set_thread_count`` while a slot renders: only the calling thread works.
+"""The ``drjit.set_thread_count`` value for single-threaded rendering.
 
-The node decides how many slots share its CPUs, so a slot must not use more. Some versions of Mitsuba count the calling
-thread, others do not. With 0, no version starts a helper thread.
+A slot must not oversubscribe the node's CPUs. Mitsuba versions disagree on whether the count includes the calling
+thread, but none starts a worker thread at 0.
 """
 
 _LOADING_THREADS: Final = 2
-"""Threads while a scene is loaded. Mitsuba then needs a helper thread, see ``_image_reader_thread``.
-
-This is the smallest number with which every version of Mitsuba has one.
-"""
+"""The lowest thread count that gives every Mitsuba version a worker thread (see ``_image_reader_thread``)."""
 
 _IMPORT_HINT: Final = "on Debian and Ubuntu, install the package libatomic1, which Mitsuba needs"
-"""What to do if Mitsuba is installed but cannot be loaded."""
+"""The hint shown when Mitsuba is installed but fails to import."""
 
 
 class RenderContext(Protocol):
-    """The part of a task's context that rendering uses."""
+    """The subset of ``TaskContext`` that rendering needs."""
 
     def input(self, digest: str, /) -> Path:
-        """Return a local file with the content of a blob. The digest is the blob's BLAKE3 (64 hex digits)."""
+        """Fetch a blob by its BLAKE3 digest (64 hex digits) and return its local path."""
         ...
 
     @property
     def workdir(self) -> Path:
-        """A private directory, removed when the attempt ends."""
+        """A private directory, removed when the attempt finishes."""
         ...
 
 
 def run(ctx: RenderContext, args: Sequence[str]) -> bytes:
-    """Render one tile. Return it in the format that the docstring of this module describes.
+    """Render one tile and return it in the tile format described above.
 
     Raises:
-        InvalidArguments: the arguments are invalid (the check at submission refuses them earlier).
+        InvalidArguments: the arguments are invalid. This is normally caught at submission.
         InvalidRequest: the scene bundle is invalid.
     """
     request = parse_args(args)
@@ -112,20 +108,16 @@ def _renderer() -> TileRenderer:
 
 
 class TileRenderer:
-    """Renders tiles, and keeps the scenes of the last frames in memory. Each process has one renderer."""
+    """A per-process tile renderer with an LRU cache of loaded scenes."""
 
     def __init__(self) -> None:
         self._scenes: OrderedDict[tuple[str, int, int, int], LoadedScene] = OrderedDict()
 
     def render(self, request: TileRequest, unpack: UnpackBundle) -> bytes:
-        """Render a tile.
+        """Render and encode a tile. The output depends only on the request, not on earlier renders.
 
         Args:
-            request: the tile and its frame.
-            unpack: called only for a scene bundle that is not in memory.
-
-        Returns:
-            The tile, in the format of this module: the same bytes for the same request, whatever was rendered before.
+            unpack: called for a scene bundle on a cache miss.
 
         Raises:
             InvalidRequest: the user's scene is invalid.
@@ -170,7 +162,7 @@ def _load(frame: FrameSpec, unpack: UnpackBundle) -> LoadedScene:
 
 
 class LoadedScene:
-    """A scene in memory, which renders crops of a frame. Not thread-safe."""
+    """A loaded Mitsuba scene that renders crops of a frame. Not thread-safe."""
 
     def __init__(self, mitsuba_scene: Any) -> None:
         self._scene = mitsuba_scene
@@ -224,17 +216,17 @@ def load_spheres(frame: FrameSpec) -> LoadedScene:
 
 
 def load_xml(prepared: Path) -> LoadedScene:
-    """Load a user's scene that ``bundle.prepare`` has checked and adapted to the size of the picture.
+    """Load a user scene produced by ``bundle.prepare``.
 
     Raises:
-        InvalidRequest: Mitsuba refuses it; the message contains Mitsuba's error.
+        InvalidRequest: Mitsuba rejects the scene. The message includes its error.
     """
     mi = _mitsuba()
     try:
         with _image_reader_thread():
             return LoadedScene(mi.load_file(str(prepared), parallel=False))
     except RuntimeError as error:
-        # Leave out the temporary directory of this node.
+        # Strip the node's temporary directory from paths.
         reason = str(error).replace(f"{prepared.parent.parent}/", "")
         raise InvalidRequest(f"the scene does not load: {reason}") from error
 
@@ -249,19 +241,17 @@ def _mitsuba() -> Any:
         raise RaftdError(f"the renderer does not load on this node: {error}", try_=hint) from error
     mitsuba.set_variant(VARIANT)
     drjit.set_thread_count(_RENDERING_THREADS)
-    # The first scene of a process determines how many threads build the ray tracing structure of all later scenes. A
-    # slot may use only one (``_RENDERING_THREADS``). So create an empty scene now, while there is only one thread.
-    # ``load_xml`` cannot create the first scene, because it loads scenes with a helper thread.
+    # The first scene in a process fixes the thread count for building all later acceleration structures. Load an empty
+    # one while we are single-threaded, before ``load_xml`` can do so with a worker thread.
     mitsuba.load_dict({"type": "scene"}, parallel=False)
     return mitsuba
 
 
 @contextmanager
 def _image_reader_thread() -> Iterator[None]:
-    """Give Mitsuba a helper thread, which it needs to read OpenEXR files.
+    """Temporarily give Mitsuba a worker thread.
 
-    Its OpenEXR reader passes the decoding to a helper thread and waits for it. Without a helper thread it waits
-    forever: a scene with one EXR texture would block its slot.
+    Its OpenEXR reader offloads decoding and deadlocks without one, so a single EXR texture would hang the slot.
     """
     import drjit
 
@@ -278,7 +268,7 @@ def _sky_bitmap() -> Any:
     if sys.byteorder == "big":
         for row in rows:
             row.byteswap()
-    # PFM is the simplest format: a line of text, then the floats, with the bottom row first.
+    # PFM is the simplest format: a text header, then raw floats, bottom row first.
     header = f"PF\n{scene.SKY_WIDTH} {scene.SKY_HEIGHT}\n-1.0\n".encode()
     stream = mi.MemoryStream()
     stream.write(header + b"".join(row.tobytes() for row in reversed(rows)))
