@@ -31,7 +31,7 @@ from raftd.slot.frames import (
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks.context import BlobUnavailable, LimitExceeded, TaskCancelled, TaskContext
 
-_PROGRESS_INTERVAL_S = 0.1
+_THROTTLE_S = 0.1
 
 _FDS_CLOSED = "the task has closed the descriptors of its slot"
 
@@ -112,9 +112,7 @@ class AttemptLink:
         reset. A ``Pool`` that terminated a worker in that window would wait for it forever.
         """
         os.register_at_fork(
-            before=self._block_sigterm,
-            after_in_parent=self._unblock_sigterm,
-            after_in_child=self._reset_in_child,
+            before=self._block_sigterm, after_in_parent=self._unblock_sigterm, after_in_child=self._after_fork
         )
 
     def _block_sigterm(self) -> None:
@@ -127,7 +125,7 @@ class AttemptLink:
         else:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-    def _reset_in_child(self) -> None:
+    def _after_fork(self) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._unblock_sigterm()
         # Only ``_main_thread`` reads the socket, and no thread has id 0. This also mutes the child's progress reports,
@@ -214,9 +212,7 @@ class AttemptLink:
         """Report progress, throttled to once per 100 ms. The first report of completion is always sent."""
         now = time.monotonic()
         done = fraction >= 1
-        if not self._main_thread or (
-            now - self._progress_at < _PROGRESS_INTERVAL_S and (self._done_sent or not done)
-        ):
+        if not self._main_thread or (now - self._progress_at < _THROTTLE_S and (self._done_sent or not done)):
             return
         self._progress_at, self._done_sent = now, done
         # Coerce here, so that a bad value raises in the task and raftd only ever sees a float and valid UTF-8.

@@ -151,10 +151,10 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     - The node sets resource limits, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
-    is_exclusive = not request.program or (
+    private = not request.program or (
         project and (len(request.files) > 1 or request.outputs or request.limits)
     )
-    token = request.token if is_exclusive else ""
+    token = request.token if private else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
     return InterpreterOwner(
         request.kind,

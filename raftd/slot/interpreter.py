@@ -274,9 +274,7 @@ class Interpreter:
         if report.measured.missing_module:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False
-        can_continue = (
-            is_clean and is_final and not (kind.isolated or violation or _has_excess_leftovers(request))
-        )
+        can_continue = is_clean and is_final and not (kind.isolated or violation or _must_recycle(request))
         report.ended_at_ms = syscalls.boottime_ms()
         return report, can_continue
 
@@ -415,7 +413,7 @@ def _stop_timers() -> None:
         signal.setitimer(timer, 0)
 
 
-def _has_excess_leftovers(request: RunRequest) -> bool:
+def _must_recycle(request: RunRequest) -> bool:
     """Return whether leftover threads and children require recycling this interpreter.
 
     None are tolerated if the node sets resource limits, which are not enforced between attempts, or if raftd may still

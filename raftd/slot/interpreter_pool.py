@@ -56,7 +56,7 @@ _STARTUP_VARIABLES = (
 
 _LOCALE_VARIABLES = (b"LANG", b"LC_", b"LOCPATH", b"PYTHONUTF8", b"PYTHONCOERCECLOCALE")
 
-_SKIPPED_OPTIONS = ("-I", "-E", "-B")
+_SKIP_FLAGS = ("-I", "-E", "-B")
 """Options that interpreters do not inherit.
 
 ``-I`` and ``-E`` ignore ``PYTHONHASHSEED``, so hashes would differ between slots. ``-B`` is applied at run time instead
@@ -227,9 +227,7 @@ class InterpreterPool:
 
     def timeout_ms(self) -> int | None:
         """Return the time until ``evict_idle`` is next due, or None if no interpreter is idle."""
-        since_ms = [
-            proc.idle_since_ms for proc in self._by_owner.values() if proc.pid not in self._children.exiting
-        ]
+        since_ms = [p.idle_since_ms for p in self._by_owner.values() if p.pid not in self._children.exiting]
         return max(0, min(since_ms) + self._keep_alive_ms - syscalls.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
@@ -244,7 +242,7 @@ class InterpreterPool:
             return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _startup_code(modules)
         program = _main_program(launch)
         options = (
-            () if program is None else tuple(flag for flag in program.options if flag not in _SKIPPED_OPTIONS)
+            () if program is None else tuple(flag for flag in program.options if flag not in _SKIP_FLAGS)
         )
         if program is not None and _has_own_python(launch):
             return program.executable, *options, "-c", _startup_code([], with_node_packages=False)

@@ -144,7 +144,7 @@ class Slot:
                 return None
             process = result
             # The interpreter enforces the per-attempt CPU limit itself.
-            self._monitor_usage(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
+            self._monitor(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
         # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
@@ -200,9 +200,7 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
-    def _monitor_usage(
-        self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits
-    ) -> None:
+    def _monitor(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
         process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
 
     def _supervise(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
@@ -232,7 +230,7 @@ class Slot:
                     return None
                 case Isolated():
                     process.is_isolated = True
-                    self._monitor_usage(process, request, request.limits)
+                    self._monitor(process, request, request.limits)
                     continue
             if has_exited:
                 self._report_crash(process, request)

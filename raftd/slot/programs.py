@@ -87,10 +87,8 @@ class ProgramRunner:
             if request.outputs:
                 context.files.note_old(request.outputs, workdir)
             elif not directory:
-                existing = set(visible_files(workdir))
-                return _flag_new_files(
-                    self.execute(argv, launch, workdir, variables, logs), workdir, existing
-                )
+                before = set(visible_files(workdir))
+                return _flag_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, before)
             report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
@@ -286,9 +284,9 @@ class BuildFailed(Exception):
         self.report = report
 
 
-def _flag_new_files(report: EndReport, workdir: Path, existing: set[str]) -> EndReport:
+def _flag_new_files(report: EndReport, workdir: Path, before: set[str]) -> EndReport:
     """Record in the report whether the program created files that will be lost with its temporary directory."""
-    if report.outcome == "succeeded" and not existing.issuperset(visible_files(workdir)):
+    if report.outcome == "succeeded" and not before.issuperset(visible_files(workdir)):
         report.measured = replace(report.measured, files_deleted=True)
     return report
 
@@ -348,17 +346,14 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
 
 def usage_monitor(
     limits: ResourceLimits,
-    requested_bytes: int,
+    mem_request: int,
     find_roots: Callable[[Mapping[int, int]], set[int]],
     reaped_ms: Callable[[], int] = lambda: 0,
 ) -> UsageMonitor | None:
     """Return a ``UsageMonitor``, or None if there are no limits to enforce or no /proc."""
-    if (
-        not (requested_bytes or limits.cpu_ms or limits.memory_bytes or limits.processes)
-        or not syscalls.LINUX
-    ):
+    if not (mem_request or limits.cpu_ms or limits.memory_bytes or limits.processes) or not syscalls.LINUX:
         return None
-    return UsageMonitor(limits, requested_bytes, find_roots, reaped_ms)
+    return UsageMonitor(limits, mem_request, find_roots, reaped_ms)
 
 
 def describe_spawn_error(error: Exception) -> str:

@@ -53,9 +53,7 @@ _MANIFESTS = (
     "setup.cfg",
 )
 
-_FILE_REFERENCE = re.compile(
-    r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)"
-)
+_FILE_REF = re.compile(r"\s*(?:(-[rc]|--requirements?|--constraints?)[\s=]*|\S+\s*@\s*)?(?:file:)?([^#;]*)")
 """Parses a requirements line into an optional include flag and a possible path."""
 
 # Go through sh, because a shebang cannot hold a long path or one with spaces.
@@ -126,7 +124,7 @@ def _inputs(project: Path) -> set[Path]:
     for file in filter(os.path.isfile, manifests):  # the list grows during iteration
         data = file.read_bytes()
         text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
-        for line in filter(None, map(_FILE_REFERENCE.match, re.sub(r"\\\r?\n", "", text).splitlines())):
+        for line in filter(None, map(_FILE_REF.match, re.sub(r"\\\r?\n", "", text).splitlines())):
             path = Path(os.path.normpath((file.parent if line[1] else project) / line[2].strip(" \t'\"")))
             inputs.add(path)
             if line[1] and path not in manifests:

@@ -268,13 +268,9 @@ class UsageMonitor:
         self._cpu_ms = sum(proc.cpu_ms for proc in tree.values()) + self._reaped_ms()
         if limits.processes and sum(proc.alive for proc in tree.values()) > limits.processes:
             return limits.process_count_error()
-        if (used_bytes := self._memory_bytes(tree)) > self._max_bytes:
-            by_request = self._max_bytes == self._requested_bytes
-            return (
-                memory_request_error(used_bytes, self._requested_bytes)
-                if by_request
-                else limits.memory_error()
-            )
+        if (used := self._memory_bytes(tree)) > self._max_bytes:
+            is_request = self._max_bytes == self._requested_bytes
+            return memory_request_error(used, self._requested_bytes) if is_request else limits.memory_error()
         return limits.cpu_error() if limits.cpu_ms and self._cpu_ms > limits.cpu_ms else ""
 
     def _memory_bytes(self, tree: Mapping[int, _Process]) -> int:

@@ -45,7 +45,7 @@ def imported() -> dict[str, tuple[str, str]]:
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
             module = min(modules & loaded, default="")
             is_new = module and module not in _imported and ignored.isdisjoint(modules)
-            if is_new and _is_provided_by(module, package) and (version := _field(package, "Version")):
+            if is_new and _resolves_to(module, package) and (version := _field(package, "Version")):
                 _imported[module] = _field(package, "Name"), version
     return dict(_imported)
 
@@ -55,9 +55,7 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
     for module in sorted(packages.keys() - _compared):
         _compared.add(module)
         name, version = packages[module]
-        local = [
-            _field(dist, "Version") for dist in distributions(name=name) if _is_provided_by(module, dist)
-        ]
+        local = [_field(dist, "Version") for dist in distributions(name=name) if _resolves_to(module, dist)]
         if any(local) and version not in local:
             hint = f"install {name}=={version} there, or send your versions with RaftExecutor(project='.')"
             if in_project:
@@ -100,7 +98,7 @@ def _field(package: Distribution, name: str) -> str:
     return match[1] if match else ""
 
 
-def _is_provided_by(module: str, package: Distribution) -> bool:
+def _resolves_to(module: str, package: Distribution) -> bool:
     """Return whether a module resolves to this distribution, rather than being shadowed on ``sys.path``."""
     top, directory = module.partition(".")[0], _absolute(str(package.locate_file("")))
     first, own = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])

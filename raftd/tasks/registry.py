@@ -63,9 +63,9 @@ class Registry:
         known = self.opt_in_kinds
         for name in allow:
             if name not in known:
-                detail = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+                why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
-                    f"--allow {name}: this is not one of the kinds that need --allow{detail}",
+                    f"--allow {name}: this is not one of the kinds that need --allow{why}",
                     try_=" ".join(f"--allow {kind}" for kind in known),
                 )
 
@@ -102,10 +102,8 @@ class Registry:
         kind = self.kinds.get(name)
         if kind is not None:
             return kind
-        detail = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
-        raise UnknownKind(
-            f"no task kind {name!r}{detail}", try_=f"known kinds: {' '.join(sorted(self.kinds))}"
-        )
+        why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+        raise UnknownKind(f"no task kind {name!r}{why}", try_=f"known kinds: {' '.join(sorted(self.kinds))}")
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
         """Validate a submission.

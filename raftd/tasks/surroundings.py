@@ -149,9 +149,9 @@ class Surroundings(Struct):
         return node_env | self.env if self.with_node_env else self.env
 
 
-def encode(surroundings: Surroundings) -> bytes:
+def encode(runtime: Surroundings) -> bytes:
     """Serialize a runtime environment, tagged with our version."""
-    return msgpack.encode(replace(surroundings, version=__version__))
+    return msgpack.encode(replace(runtime, version=__version__))
 
 
 class _VersionHeader(Struct):
@@ -172,11 +172,11 @@ def _decode(data: bytes) -> Surroundings:
         ) from None
 
 
-def encrypt(surroundings: Surroundings) -> tuple[str, bytes]:
+def encrypt(runtime: Surroundings) -> tuple[str, bytes]:
     """Serialize and encrypt a runtime environment. Return the key for ``read`` and the blob contents."""
     from raftd.tasks import cipher  # lazy: expensive to import
 
-    return cipher.encrypt(encode(surroundings))
+    return cipher.encrypt(encode(runtime))
 
 
 FindBlob = Callable[[str], Path]
