@@ -1,7 +1,7 @@
 """Conversion between the values of the SDK and the messages of ``protos/``.
 
-A `ProtoMapper` converts most fields; the functions here handle the others. If a newer node sends a state that this version
-does not know, it becomes "unknown" and is not an error.
+A `ProtoMapper` converts most fields; the functions here handle the others. If a newer node sends a state that this
+version does not know, it becomes "unknown" and is not an error.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from raftd.scheduler.reads import job_progress
 from raftd.scheduler.reads.demand import Demand, Offer
 from raftd.scheduler.reads.explain import Explanation
 from raftd.scheduler.rules.request_ids import (
-    normalize_spec,
     graph_digest,
+    normalize_spec,
     request_digest,
     retry_digest,
     strip_owner,

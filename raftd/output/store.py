@@ -106,14 +106,12 @@ class SegmentWriter:
         position: the stream length so far, including dropped bytes.
     """
 
-    __slots__ = ("_fd", "_get_path", "_limit", "_retain_from", "position", "segments")
+    __slots__ = ("_fd", "_limit", "_path", "_retain_from", "position", "segments")
 
-    def __init__(
-        self, get_path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None
-    ) -> None:
+    def __init__(self, path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None) -> None:
         self.segments = segments or []
         self.position = self.segments[-1].end if self.segments else 0
-        self._get_path = get_path
+        self._path = path
         self._limit = limit_bytes
         self._retain_from = math.inf
         self._fd = -1
@@ -154,18 +152,18 @@ class SegmentWriter:
         """
         self._close_segment()
         if self.position > (self.segments[-1].end if self.segments else 0):
-            self._get_path(self.position).touch(0o600)
+            self._path(self.position).touch(0o600)
             self.segments.append(Segment(self.position))
 
     def _remove_middle(self) -> None:
         while len(self.segments) > 1 + _TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
-            self._get_path(self.segments.pop(1).start).unlink(missing_ok=True)
+            self._path(self.segments.pop(1).start).unlink(missing_ok=True)
 
     def _append(self, data: bytes, start: int) -> tuple[int, bool]:
         """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
         if self._fd < 0:
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._fd = os.open(self._get_path(self.position), flags, 0o600)
+            self._fd = os.open(self._path(self.position), flags, 0o600)
             self.segments.append(Segment(self.position))
         size, is_full = self._split(data, start)
         written = os.write(self._fd, memoryview(data)[start : start + size])
@@ -181,7 +179,7 @@ class SegmentWriter:
         os.close(self._fd)
         self._fd = -1
         if not self.segments[-1].size:
-            self._get_path(self.segments.pop().start).unlink(missing_ok=True)
+            self._path(self.segments.pop().start).unlink(missing_ok=True)
 
     def _split(self, data: bytes, start: int) -> tuple[int, bool]:
         """Return how many bytes fit in the current segment, and whether they fill it.
@@ -317,8 +315,8 @@ class AttemptOutput:
     def _writer(self, stream: str) -> SegmentWriter:
         writer = self._writers.get(stream)
         if writer is None:
-            get_path = partial(self._store.path, self.key, stream)
-            writer = self._writers[stream] = SegmentWriter(get_path, self._limit)
+            path = partial(self._store.path, self.key, stream)
+            writer = self._writers[stream] = SegmentWriter(path, self._limit)
         return writer
 
     async def changed(self) -> None:
@@ -351,10 +349,10 @@ class CompleteOutput(AttemptOutput):
 
     __slots__ = (
         "_confirmed",
+        "_finalized",
         "_has_client",
-        "_is_finalized",
-        "_is_released",
         "_reader_count",
+        "_released",
         "_timer",
         "_waiters",
     )
@@ -369,8 +367,8 @@ class CompleteOutput(AttemptOutput):
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
         self._has_client = True
-        self._is_released = False
-        self._is_finalized = False
+        self._released = False
+        self._finalized = False
         self._reader_count = 0
         self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
@@ -400,7 +398,7 @@ class CompleteOutput(AttemptOutput):
     @property
     def is_awaited(self) -> bool:
         """Whether a client is connected or may reconnect."""
-        return self.has_reader or not self._is_released
+        return self.has_reader or not self._released
 
     @property
     def is_full(self) -> bool:
@@ -416,7 +414,7 @@ class CompleteOutput(AttemptOutput):
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """See ``AttemptOutput.pause_if_full``."""
-        if self._is_released and self.is_full:
+        if self._released and self.is_full:
             self.drop_client()
         is_full = self.is_full
         if is_full:
@@ -429,7 +427,7 @@ class CompleteOutput(AttemptOutput):
         self._reader_count += 1
         if self._timer is not None:
             self._timer.cancel()
-        if not self._has_client and not self._is_finalized:
+        if not self._has_client and not self._finalized:
             self._has_client = True
             for stream, writer in self._writers.items():
                 writer.retain_from(self._confirmed[stream])
@@ -437,7 +435,7 @@ class CompleteOutput(AttemptOutput):
             yield
         finally:
             self._reader_count -= 1
-            if not self._reader_count and not self._is_finalized:
+            if not self._reader_count and not self._finalized:
                 self._start_client_timer()
 
     def confirm(self, positions: Mapping[str, int]) -> None:
@@ -454,7 +452,7 @@ class CompleteOutput(AttemptOutput):
 
         Output is still buffered while it fits, so that a user whose terminal was closed can fetch it later.
         """
-        self._is_released = True
+        self._released = True
         if self.is_full:
             self.drop_client()
 
@@ -470,12 +468,12 @@ class CompleteOutput(AttemptOutput):
         callbacks, self._waiters = self._waiters, []
         for callback in callbacks:
             callback()
-        if not self.ended or self._is_finalized:
+        if not self.ended or self._finalized:
             return
         if self._has_client and self.unread_bytes:
             self._store.on_unread()
             return
-        self._is_finalized = True
+        self._finalized = True
         if self._timer is not None:
             self._timer.cancel()
         for writer in self._writers.values():

@@ -16,7 +16,7 @@ for module in (
     importlib.import_module(module)
 for command in root.WORDS:
     root.command().get_command(None, command)
-proto_mapper.validate_mappers()  # otherwise each command would prepare the conversions that it needs: a fifth of its time
+proto_mapper.validate_mappers()  # otherwise each command would spend a fifth of its time building converters
 # Each command is a fork and shares the memory of this process. Without `freeze`, a garbage collection in the command
 # would write to all these objects, and the kernel would have to copy them.
 gc.freeze()

@@ -160,7 +160,7 @@ class WireCalls:
 
 
 class NothingToCopy:
-    """The ``Decommissioner`` of a cluster whose nodes share their blobs, except for the members in ``with_only_copy``."""
+    """The ``Decommissioner`` of a cluster whose nodes share their blobs, except for those in ``with_only_copy``."""
 
     def __init__(self) -> None:
         self.with_only_copy: set[str] = set()

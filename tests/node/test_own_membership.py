@@ -31,7 +31,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Watched:
-    """The `MembershipMonitor` of node n1 with the store id 1. The node's incarnation, which every start increases, is 3."""
+    """The `MembershipMonitor` of node n1 with store id 1 and incarnation 3."""
 
     def __init__(self, state: State | None = None) -> None:
         self.state = state or State()

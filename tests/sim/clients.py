@@ -1,7 +1,7 @@
 """Simulated clients that submit, cancel and read, retry under the same request id, and record every answer.
 
-A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.scheduler.service`` computes the
-cluster time at which the id was created. Here, the simulated client computes this time itself.
+A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.scheduler.service``
+computes the cluster time at which the id was created. Here, the simulated client computes this time itself.
 """
 
 from __future__ import annotations
@@ -391,7 +391,7 @@ class Client:
         return split_replies(await host.node.propose(merge(requests), timeout=CALL_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
-        """Let the leader store some large payloads as blobs, as ``raftd.services.scheduler.submissions`` does with all of them.
+        """Store some large payloads as blobs, as ``raftd.services.scheduler.submissions`` does with all of them.
 
         The others stay in the log, because only large entries fill segments and span sectors.
         """

@@ -300,10 +300,9 @@ class State:
 
         Reused tasks belong to an earlier job, and are excluded by their lower ids.
         """
-        others = (
-            [] if standalone_only else tasks_for_job(self.indexes.counted_in_jobs, job.id, job.first_task_id)
-        )
-        return others + tasks_for_job(self.indexes.counted_standalone, job.id, job.first_task_id)
+        indexes = self.indexes
+        others = [] if standalone_only else tasks_for_job(indexes.counted_in_jobs, job.id, job.first_task_id)
+        return others + tasks_for_job(indexes.counted_standalone, job.id, job.first_task_id)
 
     def remove_dependency(self, new: Task, target: int, job: bool) -> None:
         """Replace a pending task with ``new``, which no longer depends on the task or job ``target``."""
@@ -499,6 +498,7 @@ class State:
     def thaw(cls, frozen: FrozenState) -> State:
         """Restore a state from a frozen view, rebuilding its indexes."""
         head = frozen.head
+        counters = head.counters
         state = cls(head.settings)
         state.genesis = head.genesis
         state.members = head.members
@@ -511,9 +511,9 @@ class State:
         state.keys = head.keys
         state.withdrawn_owners = frozenset(head.withdrawn_owners)
         state.format = head.format
-        state.token_counter = head.counters.token
-        state.next_task_id = head.counters.next_task_id
-        state.next_job_id = head.counters.next_job_id
+        state.token_counter = counters.token
+        state.next_task_id = counters.next_task_id
+        state.next_job_id = counters.next_job_id
         state.kinds = dict.fromkeys(head.kinds)
         for node in frozen.nodes:
             state.put_node(node)
@@ -527,9 +527,7 @@ class State:
                 state.add_similar(tasks, packed)
             else:
                 state.add_task(tasks[0])
-        state.requests = RequestTable.thaw(
-            frozen.requests, head.counters.oldest_request, head.counters.next_request
-        )
+        state.requests = RequestTable.thaw(frozen.requests, counters.oldest_request, counters.next_request)
         for blobs in frozen.blobs:
             for blob in blobs.values():
                 state.put_blob(blob)
