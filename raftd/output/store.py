@@ -347,15 +347,7 @@ class CompleteOutput(AttemptOutput):
         on_disk: segments recovered after a node restart, which implies that the attempt has finished.
     """
 
-    __slots__ = (
-        "_confirmed",
-        "_finalized",
-        "_has_client",
-        "_reader_count",
-        "_released",
-        "_timer",
-        "_waiters",
-    )
+    __slots__ = ("_confirmed", "_finalized", "_has_client", "_readers", "_released", "_timer", "_waiters")
 
     def __init__(
         self,
@@ -369,7 +361,7 @@ class CompleteOutput(AttemptOutput):
         self._has_client = True
         self._released = False
         self._finalized = False
-        self._reader_count = 0
+        self._readers = 0
         self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         for stream, segments in on_disk.items():
@@ -393,7 +385,7 @@ class CompleteOutput(AttemptOutput):
     @property
     def has_reader(self) -> bool:
         """Whether a client is currently connected."""
-        return self._reader_count > 0
+        return self._readers > 0
 
     @property
     def is_awaited(self) -> bool:
@@ -424,7 +416,7 @@ class CompleteOutput(AttemptOutput):
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Register a reader for the duration of the block. This suspends the client timeout, however slow it is."""
-        self._reader_count += 1
+        self._readers += 1
         if self._timer is not None:
             self._timer.cancel()
         if not self._has_client and not self._finalized:
@@ -434,8 +426,8 @@ class CompleteOutput(AttemptOutput):
         try:
             yield
         finally:
-            self._reader_count -= 1
-            if not self._reader_count and not self._finalized:
+            self._readers -= 1
+            if not self._readers and not self._finalized:
                 self._start_client_timer()
 
     def confirm(self, positions: Mapping[str, int]) -> None:
