@@ -36,7 +36,6 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state import commands, members, model
-from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
@@ -49,6 +48,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
+from raftd.scheduler.state.wall_clock import Dates
 from tests.scheduler.invariants import state_hash
 from tests.scheduler.world import SchedulerWorld
 

@@ -109,7 +109,7 @@ async def open_worker(
 
 def _bootstrap(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) -> None:
     """Create an initial member's data directory, once all members confirm that it has never started before."""
-    from raftd.app.first_start import confirm_first_start  # slow to import and rarely needed
+    from raftd.app.bootstrap_check import confirm_first_start  # slow to import and rarely needed
 
     # Fail fast on an unusable directory or backup. Since the others wait for this member, this also ensures that none
     # of them starts until all have the right backup.

@@ -25,7 +25,6 @@ from raftd.scheduler.rules.request_ids import (
     strip_owner,
 )
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge, Retry, Submit, SubmitGraph
-from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.file_names import SURROUNDINGS_VARIABLE, files_for
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -64,6 +63,7 @@ from raftd.scheduler.state.resources import (
     PYTHON_LABEL,
     check_max_running,
 )
+from raftd.scheduler.state.wall_clock import Dates
 from raftd.wire.proto_mapper import ProtoMapper, parse_id
 
 TOKEN = ProtoMapper(FencingToken, pb.FencingToken)

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raftd.base.measured import Measured
-from raftd.slot import normal_exit, syscalls
+from raftd.slot import interpreter_shutdown, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     LEASE_EXPIRED,
@@ -134,7 +134,7 @@ class Interpreter:
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
         signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
-        atexit.register(normal_exit.final_cleanup)
+        atexit.register(interpreter_shutdown.final_cleanup)
         request = self._receive_from_slot()
         if request is None:
             return
@@ -443,7 +443,7 @@ def serve(slot: int, interpreter: Interpreter) -> NoReturn:
     try:
         interpreter.serve()
         if interpreter.must_exit:
-            normal_exit.exit_normally()
+            interpreter_shutdown.exit_normally()
     except BaseException:  # e.g. from a signal handler that a task left installed
         traceback.print_exc()
     finally:

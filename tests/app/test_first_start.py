@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.app.first_start import confirm_first_start
+from raftd.app.bootstrap_check import confirm_first_start
 from raftd.base.config import NodeConfig
 from raftd.errors import PeerUnreachable, Unavailable
 from raftd.security.join_file import read

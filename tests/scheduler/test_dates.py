@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.scheduler.state.commands import Batch, Header
-from raftd.scheduler.state.dates import EARLIEST_DATE_MS, JITTER_MS, MAX_READINGS, Dates
 from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.wall_clock import EARLIEST_DATE_MS, JITTER_MS, MAX_READINGS, Dates
 from tests.scheduler.world import SchedulerWorld, submission
 
 HOUR = 3_600_000

@@ -21,7 +21,6 @@ from raftd.scheduler.state.capacity import (
     python_mismatch,
     unfit_reasons,
 )
-from raftd.scheduler.state.dates import format_utc
 from raftd.scheduler.state.indexes import TaskClass, classify
 from raftd.scheduler.state.model import (
     Condition,
@@ -34,6 +33,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON, format_gpus, format_memory
+from raftd.scheduler.state.wall_clock import format_utc
 
 MAX_LISTED = 10
 """Maximum tasks listed individually in an explanation."""

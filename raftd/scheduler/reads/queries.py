@@ -12,7 +12,6 @@ from itertools import islice
 from raftd.scheduler.reads.search import Search
 from raftd.scheduler.rules.upstream_files import input_files
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.dates import format_utc
 from raftd.scheduler.state.indexes import blob_key, key_task_id, tasks_for_job
 from raftd.scheduler.state.model import (
     WHOLE_GPU,
@@ -27,6 +26,7 @@ from raftd.scheduler.state.placeholders import fill_all, fill_one, task_args
 from raftd.scheduler.state.replicated import BLOB_BUCKETS, State
 from raftd.scheduler.state.resources import MIB
 from raftd.scheduler.state.tables import TaskSummary
+from raftd.scheduler.state.wall_clock import format_utc
 
 MAX_SCANNED = 4_000
 """Scan budget per page, in records. A selective filter yields short pages instead of blocking the event loop."""

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.creation import ResolvedTask
 from raftd.scheduler.rules.dependencies import resolve_task
 from raftd.scheduler.rules.limits import array_bytes, task_label, validate_named_limits, validate_queue_bytes
 from raftd.scheduler.rules.reuse import array_tasks
+from raftd.scheduler.rules.task_creation import ResolvedTask
 from raftd.scheduler.rules.upstream_files import UpstreamFiles, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.model import ArraySpec, Condition, Dependency, Needs, Task, TaskSpec

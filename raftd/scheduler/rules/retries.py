@@ -34,7 +34,6 @@ from msgspec.structs import replace
 
 from raftd.scheduler.rules.after_each import with_job_limit
 from raftd.scheduler.rules.blob_records import is_lost, validate_files
-from raftd.scheduler.rules.creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.dependencies import (
     MAX_EDGES,
     Resolution,
@@ -55,6 +54,7 @@ from raftd.scheduler.rules.pause_priority import pause_task, set_paused
 from raftd.scheduler.rules.request_ids import deduplicate, record_request
 from raftd.scheduler.rules.reuse import array_tasks, reuse
 from raftd.scheduler.rules.schedules import run_now, validate_run_now
+from raftd.scheduler.rules.task_creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.upstream_files import UpstreamFiles, input_sources, with_sources
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Retry, SetPaused

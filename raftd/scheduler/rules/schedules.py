@@ -9,14 +9,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending
-from raftd.scheduler.rules.creation import add_task
 from raftd.scheduler.rules.limits import QUOTA_DIVISOR, largest_share, task_label
+from raftd.scheduler.rules.task_creation import add_task
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Fire, Submit
-from raftd.scheduler.state.dates import format_utc
 from raftd.scheduler.state.model import MAX_REASON_CHARS, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
+from raftd.scheduler.state.wall_clock import format_utc
 
 MAX_SCHEDULES = 1_000
 """The leader scans every schedule several times per second."""

@@ -22,7 +22,6 @@ from raftd.scheduler.rules.blob_records import (
     remove_blob_name,
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
-from raftd.scheduler.rules.creation import materialize_next
 from raftd.scheduler.rules.dependencies import release_throttled, update_dependents
 from raftd.scheduler.rules.invitations import invite, uninvite
 from raftd.scheduler.rules.key_rotation import change_keys
@@ -49,6 +48,7 @@ from raftd.scheduler.rules.retries import retry
 from raftd.scheduler.rules.schedules import fire
 from raftd.scheduler.rules.settings import set_settings, use_format
 from raftd.scheduler.rules.submission import submit, submit_graph
+from raftd.scheduler.rules.task_creation import materialize_next
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,

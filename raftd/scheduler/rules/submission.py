@@ -10,14 +10,6 @@ from msgspec.structs import replace
 from raftd.scheduler.rules.after_each import resolve_pairwise
 from raftd.scheduler.rules.blob_records import record_holders, validate_files
 from raftd.scheduler.rules.cancellation import finish_pending
-from raftd.scheduler.rules.creation import (
-    ResolvedTask,
-    add_array,
-    add_clones,
-    add_job,
-    add_resolved,
-    add_task,
-)
 from raftd.scheduler.rules.dependencies import (
     Resolution,
     merge_duplicates,
@@ -43,6 +35,14 @@ from raftd.scheduler.rules.retries import validate_retry
 from raftd.scheduler.rules.reuse import reuse, validate_reused
 from raftd.scheduler.rules.schedules import add_schedule, find_schedule, validate_schedule
 from raftd.scheduler.rules.submit_batching import can_merge, expand_specs, split
+from raftd.scheduler.rules.task_creation import (
+    ResolvedTask,
+    add_array,
+    add_clones,
+    add_job,
+    add_resolved,
+    add_task,
+)
 from raftd.scheduler.rules.upstream_files import (
     UpstreamFiles,
     input_sources,

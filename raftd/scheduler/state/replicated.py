@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.state import stored_strings
-from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.expiry import ExpiryIndex
 from raftd.scheduler.state.indexes import Indexes, blob_key, key_task_id, referenced_blobs, tasks_for_job
 from raftd.scheduler.state.members import Genesis, MemberRecord
@@ -50,6 +49,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
 )
 from raftd.scheduler.state.tables import PackedTask, RequestTable, Table, TaskTable, similar_runs
+from raftd.scheduler.state.wall_clock import Dates
 
 BLOB_BUCKETS = 251
 """Hash buckets in the blob table; a prime, to spread keys evenly."""

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.model import Attempt, Task
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
+from raftd.scheduler.state.wall_clock import Dates
 
 ATTEMPTS_PER_MESSAGE = 5_000
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from raftd.codec.api import encode_change
 from raftd.node.change_feed import ALL_CHANGES, Change, Page, Topic, change_topics
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.dates import Dates
 from raftd.scheduler.state.replies import TaskChanged
+from raftd.scheduler.state.wall_clock import Dates
 from raftd.services import ownership
 
 WATCH_BYTES = 1024 * 1024
