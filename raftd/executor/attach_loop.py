@@ -56,8 +56,8 @@ from raftd.security.attempt_tokens import SECRET_BYTES
 
 log = logging.getLogger(__name__)
 
-MAX_ENDED_PER_MESSAGE = 256
-_MESSAGE_BYTES = 1024 * 1024
+MAX_REPORTS_PER_MESSAGE = 256
+_MAX_BATCH_BYTES = 1024 * 1024
 """Soft limit on the total result size per message, so that large reports do not delay heartbeats."""
 MAX_INFLIGHT_REPORTS = 4
 """Flow control: with this many report messages unacknowledged, new reports are held until the next heartbeat at most.
@@ -67,7 +67,7 @@ A busy leader reads one message per event loop iteration, so a backlog of report
 _INITIAL_BACKOFF_MS = 20
 _MIN_RESPONSE_TIMEOUT_MS = 1_000
 _HEARTBEAT_SLACK_MS = 20  # periodic heartbeats may be sent this much later than scheduled
-_RESEND_MS = 5_000
+_RESEND_TIMEOUT_MS = 5_000
 _MAX_PENDING_HEARTBEATS = 64
 _COALESCE_S = 0.05
 """Coalescing window for non-urgent reports: half a slot's refill interval (see ``prefetch.MAX_WAIT_US``)."""
@@ -116,13 +116,13 @@ class AttachLoop:
         self._uploaded = upload_progress
         self._lease = Lease(clock, config.lease_ms)
         self._heartbeat_ms = config.heartbeat_ms
-        self._unrecorded: dict[FencingToken, AttemptEnded] = {}
+        self._unacked: dict[FencingToken, AttemptEnded] = {}
         self._sent_at_ms: dict[FencingToken, int] = {}  # last send time of each report on this stream
         self._report_due = False  # whether the next message must flush pending reports
         self._report_timer: asyncio.TimerHandle | None = None
         self._has_progress = False
         self._is_stopped = False
-        self._wake = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._changed = asyncio.Event()  # set when an attempt finishes or a report is acknowledged
 
     @property
@@ -133,24 +133,24 @@ class AttachLoop:
     @property
     def is_idle(self) -> bool:
         """Whether no attempts remain and the leader has acknowledged every report."""
-        return self._attempts.is_empty and not self._unrecorded
+        return self._attempts.is_empty and not self._unacked
 
     # --- called by the slots and the executor -----------------------------------------------------------------------
 
-    def on_ended(self, ended: AttemptEnded | None, can_wait: bool = False) -> None:
+    def on_ended(self, report: AttemptEnded | None, can_defer: bool = False) -> None:
         """Report a finished attempt to the leader, resending until the report is acknowledged.
 
         Args:
             ended: the report; None for a discarded attempt.
-            can_wait: whether the slot has enough queued work to delay the report. Such reports are coalesced, because
+            can_defer: whether the slot has enough queued work to delay the report. Such reports are coalesced, because
                 one log entry per attempt is far more expensive for every node.
         """
         self._changed.set()
         self.ended_count += 1
-        if ended is None:
+        if report is None:
             return
-        self._unrecorded[ended.token] = ended
-        if not can_wait:
+        self._unacked[report.token] = report
+        if not can_defer:
             self._flush_reports()
         elif self._report_timer is None and not self._report_due:
             delay_s = until_next_multiple_s(_COALESCE_S)  # aligned, so co-located nodes share a log entry
@@ -161,17 +161,17 @@ class AttachLoop:
             self._report_timer.cancel()
             self._report_timer = None
         self._report_due = True
-        self._wake.set()
+        self._wakeup.set()
 
     def on_progress(self) -> None:
         """Send the next heartbeat early to deliver a progress update."""
         if not self._has_progress:
             self._has_progress = True
-            self._wake.set()
+            self._wakeup.set()
 
     def on_waiting(self) -> None:
         """Notify the leader that an attempt has started or stopped waiting for other tasks."""
-        self._wake.set()
+        self._wakeup.set()
 
     def shut_down(self, limit_ms: int | None = None) -> None:
         """Stop all attempts for node shutdown. See ``SlotCore.shut_down`` for ``limit_ms``.
@@ -180,15 +180,15 @@ class AttachLoop:
         tasks to this node.
         """
         self._attempts.shut_down(f"node {self._config.name} is shutting down", limit_ms)
-        self._wake.set()
+        self._wakeup.set()
 
     async def stop_gracefully(self) -> None:
         """Shut down and wait until every attempt finishes or exhausts its grace period. Lease renewal continues."""
         self.shut_down()
-        if left_ms := self._attempts.grace_left_ms:
+        if wait_ms := self._attempts.remaining_grace_ms:
             tasks = ", ".join(f"t{attempt.task_id}" for attempt in self._attempts.running())
-            log.info("waiting up to %.0f s for %s to finish; signal again to stop now", left_ms / 1000, tasks)
-            await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(left_ms / 1000))
+            log.info("waiting up to %.0f s for %s to finish; signal again to stop now", wait_ms / 1000, tasks)
+            await _race(self._wait_until(lambda: self._attempts.is_empty), asyncio.sleep(wait_ms / 1000))
 
     async def leave(self, limit_ms: int) -> None:
         """Shut down and wait until the leader has acknowledged every report."""
@@ -198,7 +198,7 @@ class AttachLoop:
     def release_lease(self) -> None:
         """Tell the leader that this worker has stopped. Call after ``leave``; ``run`` returns once it is recorded."""
         self._is_stopped = True
-        self._wake.set()
+        self._wakeup.set()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -359,32 +359,32 @@ class AttachLoop:
     async def _send(self, stream: AttachStream) -> None:
         """Send periodic heartbeats, and reports as soon as flow control allows."""
         loop = asyncio.get_running_loop()
-        beat_at = last_beat = loop.time() - self._config.progress_ms / 1000
+        next_beat = last_beat = loop.time() - self._config.progress_ms / 1000
         leaving_sent = stopped_sent = False
         waiting_sent: tuple[FencingToken, ...] | None = None  # None: not sent on this stream yet
         self._report_due = True
         while True:
-            self._wake.clear()
+            self._wakeup.clear()
             now = loop.time()
             if self._has_progress:
-                beat_at = min(beat_at, last_beat + self._config.progress_ms / 1000)
+                next_beat = min(next_beat, last_beat + self._config.progress_ms / 1000)
             heartbeat = None
-            if now >= beat_at:
+            if now >= next_beat:
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
-                last_beat, beat_at = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
-            leaving, stopped, waits = self._attempts.is_closed, self._is_stopped, self._attempts.waiting()
-            has_changed = (leaving, stopped, waits) != (leaving_sent, stopped_sent, waiting_sent)
+                last_beat, next_beat = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
+            leaving, stopped, waiters = self._attempts.is_closed, self._is_stopped, self._attempts.waiting()
+            has_changed = (leaving, stopped, waiters) != (leaving_sent, stopped_sent, waiting_sent)
             must_send = heartbeat is not None or has_changed
-            ended = self._take_reports() if must_send or self._can_report else ()
-            if must_send or ended:
-                clock_ms = self._clock() if ended else 0
-                waiting = Waiting(waits) if waits != waiting_sent else None
-                await stream.send(AttachUp(None, heartbeat, ended, leaving, clock_ms, waiting, stopped))
-                leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waits
+            reports = self._next_report_batch() if must_send or self._can_report else ()
+            if must_send or reports:
+                clock_ms = self._clock() if reports else 0
+                waiting = Waiting(waiters) if waiters != waiting_sent else None
+                await stream.send(AttachUp(None, heartbeat, reports, leaving, clock_ms, waiting, stopped))
+                leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waiters
                 continue
             try:
-                async with asyncio.timeout(max(beat_at - loop.time(), 0)):
-                    await self._wake.wait()
+                async with asyncio.timeout(max(next_beat - loop.time(), 0)):
+                    await self._wakeup.wait()
             except TimeoutError:
                 continue
 
@@ -405,27 +405,27 @@ class AttachLoop:
                 progress.append(AttemptProgress(attempt.token, attempt.fraction, attempt.message))
         return tuple(progress)
 
-    def _take_reports(self) -> tuple[AttemptEnded, ...]:
-        """Return the next batch of reports: new ones, and those still unacknowledged after ``_RESEND_MS``.
+    def _next_report_batch(self) -> tuple[AttemptEnded, ...]:
+        """Return the next batch of reports: new ones, and those still unacknowledged after ``_RESEND_TIMEOUT_MS``.
 
         Leaves ``_report_due`` set if the batch is full.
         """
         self._report_due = False
-        if not self._unrecorded:
+        if not self._unacked:
             return ()
         now_ms = self._clock()
-        ended = []
+        batch = []
         size_bytes = 0
-        for token, report in self._unrecorded.items():
+        for token, report in self._unacked.items():
             sent_ms = self._sent_at_ms.get(token)
-            if sent_ms is None or now_ms - sent_ms > _RESEND_MS:
+            if sent_ms is None or now_ms - sent_ms > _RESEND_TIMEOUT_MS:
                 self._sent_at_ms[token] = now_ms
-                ended.append(report)
+                batch.append(report)
                 size_bytes += len(report.result) if isinstance(report.result, bytes) else 0
-                if len(ended) == MAX_ENDED_PER_MESSAGE or size_bytes >= _MESSAGE_BYTES:
+                if len(batch) == MAX_REPORTS_PER_MESSAGE or size_bytes >= _MAX_BATCH_BYTES:
                     self._report_due = True
                     break
-        return tuple(ended)
+        return tuple(batch)
 
     async def _monitor_heartbeats(self, leader: Leader) -> None:
         """Raise if a heartbeat times out. A network partition can drop messages without closing the stream."""
@@ -433,11 +433,11 @@ class AttachLoop:
             delay_s = until_next_multiple_s(self._response_timeout_ms / 1000)
             oldest_ms = self._lease.oldest_pending_ms()
             if oldest_ms is not None:
-                waited_ms = self._clock() - oldest_ms
-                left_ms = self._response_timeout_ms - waited_ms
-                if left_ms <= _HEARTBEAT_SLACK_MS:
-                    raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {waited_ms} ms")
-                delay_s = min(delay_s, left_ms / 1000)
+                elapsed_ms = self._clock() - oldest_ms
+                remaining_ms = self._response_timeout_ms - elapsed_ms
+                if remaining_ms <= _HEARTBEAT_SLACK_MS:
+                    raise Unavailable(f"{leader[0]} at {leader[1]} has not answered for {elapsed_ms} ms")
+                delay_s = min(delay_s, remaining_ms / 1000)
             await asyncio.sleep(delay_s)
 
     # --- messages from the leader -----------------------------------------------------------------------------------
@@ -458,17 +458,17 @@ class AttachLoop:
         for stop in message.stop:
             self._attempts.stop(stop.token, stop.reason)
         for token in message.recorded:
-            self._unrecorded.pop(token, None)
+            self._unacked.pop(token, None)
             self._sent_at_ms.pop(token, None)
             self._changed.set()
         if self._can_report:
-            self._wake.set()
+            self._wakeup.set()
 
     def _on_welcome(self, welcome: Welcome) -> None:
         self._lease.lease_ms = welcome.lease_ms
         self._heartbeat_ms = welcome.heartbeat_ms
         plan = reconcile(
-            welcome.desired, self._attempts.tokens(), self._unrecorded.keys(), self._attempts.is_stale
+            welcome.desired, self._attempts.tokens(), self._unacked.keys(), self._attempts.is_stale
         )
         for token in plan.kill:
             log.info("killing attempt %s: no longer assigned to this node", token)
@@ -509,7 +509,7 @@ class Lease:
         self.lease_ms = lease_ms
         self.deadline_ms = 0
         self._sequence = 0
-        self._sent: OrderedDict[int, int] = OrderedDict()
+        self._send_times_ms: OrderedDict[int, int] = OrderedDict()
 
     @property
     def valid(self) -> bool:
@@ -519,9 +519,9 @@ class Lease:
     def next_heartbeat(self) -> int:
         """Record a heartbeat's send time and return its sequence number."""
         self._sequence += 1
-        self._sent[self._sequence] = self._clock()
-        while len(self._sent) > _MAX_PENDING_HEARTBEATS:
-            self._sent.popitem(last=False)
+        self._send_times_ms[self._sequence] = self._clock()
+        while len(self._send_times_ms) > _MAX_PENDING_HEARTBEATS:
+            self._send_times_ms.popitem(last=False)
         return self._sequence
 
     def renew(self, sequence: int) -> int | None:
@@ -533,11 +533,11 @@ class Lease:
         Returns:
             The heartbeat's send time, or None if the deadline did not advance.
         """
-        sent_ms = self._sent.get(sequence)
+        sent_ms = self._send_times_ms.get(sequence)
         if sent_ms is None:
             return None
-        for older in [number for number in self._sent if number <= sequence]:
-            del self._sent[older]
+        for acked_seq in [seq for seq in self._send_times_ms if seq <= sequence]:
+            del self._send_times_ms[acked_seq]
         deadline_ms = sent_ms + self.lease_ms
         if deadline_ms <= max(self.deadline_ms, self._clock()):
             return None
@@ -546,20 +546,20 @@ class Lease:
 
     def oldest_pending_ms(self) -> int | None:
         """Return the send time of the oldest unacknowledged heartbeat, if any."""
-        return next(iter(self._sent.values()), None)
+        return next(iter(self._send_times_ms.values()), None)
 
     def clear_pending(self) -> None:
         """Discard the heartbeats sent on a closed stream; they will never be acknowledged."""
-        self._sent.clear()
+        self._send_times_ms.clear()
 
     def drop(self) -> None:
         """Invalidate the lease and any pending heartbeats that could renew it."""
         self.deadline_ms = 0
-        self._sent.clear()
+        self._send_times_ms.clear()
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ReconcilePlan:
     """Reconciliation actions after a Welcome, applied in field order.
 
     Attributes:
@@ -576,9 +576,9 @@ class Plan:
 def reconcile(
     desired: Sequence[Assignment],
     running: Collection[FencingToken],
-    unrecorded: Collection[FencingToken],
+    unacked: Collection[FencingToken],
     is_stale: Callable[[Assignment], bool],
-) -> Plan:
+) -> ReconcilePlan:
     """Diff the desired attempts against the local ones. docs/internals/attach.md lists all cases.
 
     Args:
@@ -598,6 +598,6 @@ def reconcile(
     start = tuple(
         assignment
         for token, assignment in sorted(by_token.items())
-        if token not in running and token not in unrecorded and not is_stale(assignment)
+        if token not in running and token not in unacked and not is_stale(assignment)
     )
-    return Plan(kill, stop, start)
+    return ReconcilePlan(kill, stop, start)

@@ -21,7 +21,7 @@ class IdleInterpreters:
     def __init__(self) -> None:
         self._running: dict[AttemptState, _Key] = {}  # includes shell tasks
         self._cached: dict[_Key, ProcessId] = {}  # least recently used first
-        self._evicting: tuple[ProcessId, ...] = ()
+        self._victims: tuple[ProcessId, ...] = ()
 
     def evict_for(self, attempt: AttemptState, owner: InterpreterOwner) -> tuple[ProcessId, ...]:
         """Return the interpreters that must exit before an attempt with a GPU or memory request can start.
@@ -37,15 +37,15 @@ class IdleInterpreters:
         has_whole_gpus = owner.gpus and not attempt.assignment.shares_gpu
         if has_whole_gpus or key not in self._cached or not is_running(self._cached[key]):
             self._cached = {other: process for other, process in self._cached.items() if is_running(process)}
-            busy = set(self._running.values())
-            reserved_bytes = sum(holder.memory_bytes for _, holder in busy | self._cached.keys())
-            for slot, other in [entry for entry in self._cached if entry not in busy]:
+            busy_keys = set(self._running.values())
+            reserved_bytes = sum(holder.memory_bytes for _, holder in busy_keys | self._cached.keys())
+            for slot, other in [entry for entry in self._cached if entry not in busy_keys]:
                 is_over_limit = owner.memory_bytes and reserved_bytes > attempt.assignment.node_memory_bytes
                 if (is_over_limit and other.memory_bytes) or set(other.gpus) & set(owner.gpus):
-                    self._evicting += (self._cached.pop((slot, other)),)
+                    self._victims += (self._cached.pop((slot, other)),)
                     reserved_bytes -= other.memory_bytes
-        self._evicting = tuple(filter(is_running, self._evicting))
-        return self._evicting
+        self._victims = tuple(filter(is_running, self._victims))
+        return self._victims
 
     def on_ended(self, attempt: AttemptState) -> None:
         """Record a finished attempt, and mark its interpreter, if any, as most recently used."""

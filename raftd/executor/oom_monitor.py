@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.executor.config import Clock
 from raftd.slot import syscalls
 
-RECENT_MS = 10_000
+OOM_WINDOW_MS = 10_000
 """A failure this soon after an OOM kill is attributed to it.
 
 Heartbeats report whether a kill occurred within this window, so it must exceed the heartbeat interval.
@@ -25,11 +25,11 @@ class OomMonitor:
         self._last_kill_ms: int | None = None
 
     def killed_recently(self) -> bool:
-        """Return whether the OOM killer ran within the last ``RECENT_MS``."""
+        """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
         now_ms, kill_count = self._clock(), syscalls.count_oom_kills()
         if kill_count > self._kill_count:
             self._kill_count, self._last_kill_ms = kill_count, now_ms
-        return self._last_kill_ms is not None and now_ms - self._last_kill_ms < RECENT_MS
+        return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS
 
     def explain(self, reason: str, *, sigkill: bool) -> str:
         """Annotate a failure reason if the OOM killer ran recently.

@@ -47,8 +47,8 @@ from typing import Protocol
 
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_states import (
-    REPORTED_AS,
-    STOPPED_AS,
+    REPORT_OUTCOMES,
+    STOP_OUTCOMES,
     AttemptState,
     Phase,
     Report,
@@ -59,10 +59,10 @@ from raftd.executor.slot_states import (
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
-IDLE_MS = 10_000
+IDLE_TIMEOUT_MS = 10_000
 """Idle timeout for an added slot's process, which is kept warm because another attempt often follows."""
 
-RESUME_MS = 50
+RESUME_DEBOUNCE_MS = 50
 """Debounce delay before reporting that an attempt has stopped waiting. Many finish or wait again within it."""
 
 SIGTERM_WAIT_MS = 1_000
@@ -84,13 +84,13 @@ class SlotPort(Protocol):
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         """Enqueue an attempt that must start before ``deadline_ms``. Return False if the slot's queue is full."""
 
-    def take_back(self, slot: int) -> Collection[str]:
-        """Drain a slot's queue and return the ``token_text`` of each removed attempt."""
+    def drain_queue(self, slot: int) -> Collection[str]:
+        """Drain a slot's queue and return the ``token_str`` of each removed attempt."""
 
     def stop(self, attempt: AttemptState) -> None:
         """Tell the slot process to stop this attempt with SIGTERM. No-op if another attempt is running."""
 
-    def signal(self, attempt: AttemptState, number: int) -> None:
+    def signal(self, attempt: AttemptState, signum: int) -> None:
         """Send a signal to a running attempt's program."""
 
     def kill(self, slot: int) -> None:
@@ -114,12 +114,12 @@ class SlotPort(Protocol):
     def remove_result(self, path: bytes) -> None:
         """Delete an unneeded result file."""
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         """Release a finished attempt's resources, cancel its result upload, and report it.
 
         Args:
             ended: the report for the leader; None if the attempt was discarded.
-            can_wait: whether the slot has enough queued work to delay the report briefly.
+            can_defer: whether the slot has enough queued work to delay the report briefly.
         """
 
     def report_waiting(self) -> None:
@@ -130,7 +130,7 @@ class SlotCore:
     """The state machine for all slots on a node.
 
     An attempt that waits for other tasks (``declare_waiting``) keeps its slot. To maintain the node's concurrency, the
-    leader may then assign work to an *added slot*, whose process is spawned on demand and stopped after ``IDLE_MS``.
+    leader may then assign work to an *added slot*, whose process is spawned on demand and stopped after ``IDLE_TIMEOUT_MS``.
 
     Args:
         name: the node name.
@@ -151,7 +151,7 @@ class SlotCore:
         # exits.
         self._slots = [SlotState(index) for index in range(slot_count)]
         self._attempts: dict[FencingToken, AttemptState] = {}
-        self._waits: Counter[FencingToken] = Counter()  # active declare_waiting blocks per attempt
+        self._wait_counts: Counter[FencingToken] = Counter()  # active declare_waiting blocks per attempt
         self._deadline_ms = 0
         self._closed = False
 
@@ -178,7 +178,7 @@ class SlotCore:
         return not self._attempts
 
     @property
-    def grace_left_ms(self) -> int:
+    def remaining_grace_ms(self) -> int:
         """The time until the last grace period expires."""
         return max([0, *(attempt.kill_at_ms - self._port.now_ms() for attempt in self._attempts.values())])
 
@@ -205,7 +205,7 @@ class SlotCore:
 
     def waiting(self) -> tuple[FencingToken, ...]:
         """Return the sorted tokens of the attempts that are waiting for other tasks."""
-        return tuple(sorted(token for token in self._waits if token in self._attempts))
+        return tuple(sorted(token for token in self._wait_counts if token in self._attempts))
 
     def current(self, index: int) -> AttemptState | None:
         """See ``SlotState.current``."""
@@ -219,8 +219,8 @@ class SlotCore:
         """Return whether the slot has already accepted this fencing token or a higher one."""
         if not 0 <= assignment.slot < len(self._slots):
             return False
-        newest = self._slots[assignment.slot].newest
-        return newest is not None and assignment.token <= newest
+        max_token = self._slots[assignment.slot].max_token
+        return max_token is not None and assignment.token <= max_token
 
     # --- events from the leader -------------------------------------------------------------------------------------
 
@@ -234,7 +234,7 @@ class SlotCore:
         for slot in self._slots:
             if len(slot.sent) > 1:
                 # Queued requests carry the old deadline. They are resent when the current attempt finishes.
-                self._take_back(slot)
+                self._drain_queue(slot)
             elif slot.sent and slot.sent[0].assignment.token in attempts:
                 # The supervisor tracks processes, not attempts, so a process can inherit an attempt's lease only if it
                 # has no other attempt. This is harmless if the attempt has just finished.
@@ -252,20 +252,20 @@ class SlotCore:
         if self.is_stale(assignment):
             return
         attempt = AttemptState(assignment, str(assignment.token))
-        if rejection := self._validate(assignment):
+        if rejection := self._validate_assignment(assignment):
             ended = attempt.end(AttemptOutcome.NOT_STARTED, rejection, None, self._port.now_ms())
             self._port.end_attempt(attempt, ended, False)
             return
         slot = self._ensure_slot(assignment.slot)
-        slot.newest = assignment.token
+        slot.max_token = assignment.token
         self._attempts[assignment.token] = attempt
         slot.unsent.append(attempt)
-        slot.refill_at = slot.attempt_count // 2
+        slot.refill_threshold = slot.attempt_count // 2
         if assignment.stop is not None:
             self._stop(attempt, assignment.stop)
         elif not slot.sent:
             self._send(slot)
-        elif slot.sent[-1].assignment.token in self._waits:
+        elif slot.sent[-1].assignment.token in self._wait_counts:
             self._retract_after(slot.sent[-1])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
@@ -275,13 +275,13 @@ class SlotCore:
         """
         attempt = self._attempts.get(token)
         if attempt is not None:
-            with self._queues_taken_back([attempt]):
+            with self._drained_queues([attempt]):
                 self._stop(attempt, reason)
 
     def discard(self, tokens: Iterable[FencingToken]) -> None:
         """Kill attempts that the cluster has abandoned, immediately and without reporting them."""
         attempts = [self._attempts[token] for token in tokens if self.is_running(token)]
-        with self._queues_taken_back(attempts):
+        with self._drained_queues(attempts):
             for attempt in attempts:
                 attempt.discarded = True
                 if attempt.phase is Phase.SENT:
@@ -298,7 +298,7 @@ class SlotCore:
         """
         self._closed = True
         attempts = list(self._attempts.values())
-        with self._queues_taken_back(attempts):
+        with self._drained_queues(attempts):
             for attempt in attempts:
                 grace_ms = self._grace_period_ms(attempt) if limit_ms is None else limit_ms
                 # Unless a user cancelled the task, the scheduler requeues it on this outcome without consuming a retry.
@@ -315,10 +315,10 @@ class SlotCore:
             slot.process = SlotProcessState.READY
             self._send(slot)
 
-    def on_progress(self, index: int, token_text: str, fraction: float, message: str) -> None:
+    def on_progress(self, index: int, token_str: str, fraction: float, message: str) -> None:
         """Record a progress update from a slot's current attempt."""
         attempt = self._slots[index].current
-        if attempt is not None and attempt.token_text == token_text:
+        if attempt is not None and attempt.token_str == token_str:
             attempt.fraction, attempt.message = fraction, message
 
     def on_report(self, index: int, report: Report) -> bool:
@@ -329,7 +329,7 @@ class SlotCore:
         """
         slot = self._slots[index]
         attempt = slot.current
-        if attempt is None or attempt.token_text != report.token:
+        if attempt is None or attempt.token_str != report.token:
             return False
         if report.has_output:
             self._port.continue_slot(index)
@@ -337,11 +337,11 @@ class SlotCore:
         if report.sigterm and attempt.stop_outcome is None:
             # systemd, for example, sends SIGTERM to all of a node's processes, so the program can exit before raftd
             # notices the shutdown. Defer the outcome so that this does not count as a failure.
-            self._leave_slot(attempt, Phase.INTERRUPTED)
+            self._detach(attempt, Phase.INTERRUPTED)
             self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._apply_report(attempt, report))
         else:
             self._apply_report(attempt, report)
-        if slot.unsent and len(slot.sent) <= slot.resend_at:
+        if slot.unsent and len(slot.sent) <= slot.send_threshold:
             self._send(slot)
         return True
 
@@ -350,7 +350,7 @@ class SlotCore:
 
         The running attempt, if any, finishes with ``outcome``. Its output must already be drained.
         """
-        self._crash(self._slots[index], outcome, reason)
+        self._handle_crash(self._slots[index], outcome, reason)
         self._port.continue_slot(index)
 
     def on_slot_exited(self, index: int, outcome: AttemptOutcome, reason: str) -> None:
@@ -360,18 +360,18 @@ class SlotCore:
         """
         slot = self._slots[index]
         slot.process, slot.has_lease = SlotProcessState.ABSENT, False
-        self._crash(slot, outcome, reason)
+        self._handle_crash(slot, outcome, reason)
 
     # --- events in the node -----------------------------------------------------------------------------------------
 
-    def on_stored(self, attempt: AttemptState, stored: BlobRef | str) -> None:
+    def on_stored(self, attempt: AttemptState, result: BlobRef | str) -> None:
         """Complete ``SlotPort.store_result`` with the stored blob, or with the message of a permanent error."""
         report = attempt.report
         assert report is not None
-        if isinstance(stored, str):
-            self._finish(attempt, AttemptOutcome.FAILED, report.reason or stored)
+        if isinstance(result, str):
+            self._finish(attempt, AttemptOutcome.FAILED, report.reason or result)
         else:
-            self._finish(attempt, REPORTED_AS[report.outcome], report.reason, stored)
+            self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
 
     def fail(self, attempt: AttemptState, reason: str) -> bool:
         """Stop a running attempt and mark it failed. Return False if it has finished or is already stopping."""
@@ -380,15 +380,15 @@ class SlotCore:
         self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
         return True
 
-    def signal(self, token: FencingToken, number: int) -> bool:
+    def signal(self, token: FencingToken, signum: int) -> bool:
         """Send a signal to an attempt's program. Return False if it is not running."""
         attempt = self._attempts.get(token)
         if attempt is None:
             return False
-        with self._queues_taken_back([attempt]):
+        with self._drained_queues([attempt]):
             is_running = self._is_latest(attempt)
             if is_running:
-                self._port.signal(attempt, number)
+                self._port.signal(attempt, signum)
         return is_running
 
     @contextmanager
@@ -402,7 +402,7 @@ class SlotCore:
         attempt = self._attempts.get(token)
         if attempt is None:
             raise StaleToken(f"this node does not run the attempt {token}")
-        if token not in self._waits:
+        if token not in self._wait_counts:
             occupied = sum(self._attempts[waiting].slot_count for waiting in self.waiting())
             if occupied + attempt.slot_count > MAX_WAITING:
                 raise TooManyWaiting(
@@ -412,18 +412,18 @@ class SlotCore:
                 )
             self._retract_after(attempt)
             self._port.report_waiting()
-        self._waits[token] += 1
+        self._wait_counts[token] += 1
         try:
             yield
         finally:
-            self._waits[token] -= 1
-            if not self._waits[token]:
-                del self._waits[token]
-                self._port.call_later(RESUME_MS, self._port.report_waiting)
+            self._wait_counts[token] -= 1
+            if not self._wait_counts[token]:
+                del self._wait_counts[token]
+                self._port.call_later(RESUME_DEBOUNCE_MS, self._port.report_waiting)
 
     # --- sending and taking back ------------------------------------------------------------------------------------
 
-    def _validate(self, assignment: Assignment) -> str:
+    def _validate_assignment(self, assignment: Assignment) -> str:
         if self._closed:
             return f"node {self._name} is shutting down"
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
@@ -463,16 +463,16 @@ class SlotCore:
         while slot.unsent and self._port.send(slot.unsent[0], self._deadline_ms):
             slot.unsent[0].phase = Phase.SENT
             slot.sent.append(slot.unsent.popleft())
-        slot.resend_at = len(slot.sent) // 2 if slot.unsent else len(slot.sent)
+        slot.send_threshold = len(slot.sent) // 2 if slot.unsent else len(slot.sent)
         if is_idle:
             self._mark_next_started(slot)
 
-    def _take_back(self, slot: SlotState) -> None:
+    def _drain_queue(self, slot: SlotState) -> None:
         """Move queued attempts back to ``slot.unsent``. Afterwards, everything in ``slot.sent`` has started."""
-        token_texts = self._port.take_back(slot.index)
+        drained_tokens = self._port.drain_queue(slot.index)
         previous = slot.current
-        unstarted = [attempt for attempt in slot.sent if attempt.token_text in token_texts]
-        slot.sent = deque(attempt for attempt in slot.sent if attempt.token_text not in token_texts)
+        unstarted = [attempt for attempt in slot.sent if attempt.token_str in drained_tokens]
+        slot.sent = deque(attempt for attempt in slot.sent if attempt.token_str not in drained_tokens)
         for attempt in unstarted:
             attempt.phase = Phase.UNSENT
             attempt.started_at_ms = 0
@@ -482,7 +482,7 @@ class SlotCore:
             self._mark_next_started(slot)  # the process has already dequeued it
 
     @contextmanager
-    def _queues_taken_back(self, attempts: Iterable[AttemptState]) -> Iterator[None]:
+    def _drained_queues(self, attempts: Iterable[AttemptState]) -> Iterator[None]:
         """Guarantee that, within the block, any of these attempts that is still ``SENT`` has started.
 
         On exit, idle slots are refilled.
@@ -490,7 +490,7 @@ class SlotCore:
         indexes = {attempt.assignment.slot for attempt in attempts if attempt.phase is Phase.SENT}
         slots = [self._slots[index] for index in sorted(indexes)]
         for slot in slots:
-            self._take_back(slot)
+            self._drain_queue(slot)
         yield
         for slot in slots:
             if not slot.sent:
@@ -498,7 +498,7 @@ class SlotCore:
 
     def _retract_after(self, attempt: AttemptState) -> None:
         """Retract the attempts queued behind a waiting attempt, which could otherwise deadlock on them."""
-        with self._queues_taken_back([attempt]):
+        with self._drained_queues([attempt]):
             if self._is_latest(attempt):
                 for unsent in list(self._slots[attempt.assignment.slot].unsent):
                     self._finish(unsent, AttemptOutcome.WITHDRAWN)
@@ -524,13 +524,13 @@ class SlotCore:
         message = ""
         if reason is StopReason.TIMED_OUT:
             message = f"ran longer than its timeout of {attempt.assignment.run_timeout_ms / 1000:g} s"
-        self._begin_stop(attempt, STOPPED_AS[reason], message, self._grace_period_ms(attempt))
+        self._begin_stop(attempt, STOP_OUTCOMES[reason], message, self._grace_period_ms(attempt))
 
     def _grace_period_ms(self, attempt: AttemptState) -> int:
         return attempt.assignment.grace_ms or self._grace_ms
 
     def _time_out(self, attempt: AttemptState) -> None:
-        with self._queues_taken_back([attempt]):
+        with self._drained_queues([attempt]):
             # If it was still queued, the process was busy throughout and never started it.
             if attempt.phase is Phase.SENT:
                 self._stop(attempt, StopReason.TIMED_OUT)
@@ -548,17 +548,17 @@ class SlotCore:
         else:
             self._finish(attempt, outcome, reason)
 
-    def _start_grace(self, attempt: AttemptState, grace_ms: int, when: str) -> None:
+    def _start_grace(self, attempt: AttemptState, grace_ms: int, detail: str) -> None:
         attempt.kill_at_ms = self._port.now_ms() + grace_ms
-        self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._on_grace_expired(attempt, when))
+        self._start_timer(attempt, grace_ms + TERM_MARGIN_MS, lambda: self._on_grace_expired(attempt, detail))
 
-    def _on_grace_expired(self, attempt: AttemptState, when: str) -> None:
-        with self._queues_taken_back([attempt]):
+    def _on_grace_expired(self, attempt: AttemptState, detail: str) -> None:
+        with self._drained_queues([attempt]):
             if self._is_latest(attempt):
                 # Set the reason first: the slot may report its program's death before it is killed itself.
-                killed = f"killed because it had not ended {when}"
+                message = f"killed because it had not ended {detail}"
                 attempt.killed_after_grace = True
-                attempt.stop_reason = f"{attempt.stop_reason}; {killed}" if attempt.stop_reason else killed
+                attempt.stop_reason = f"{attempt.stop_reason}; {message}" if attempt.stop_reason else message
             self._kill(attempt)
 
     def _is_latest(self, attempt: AttemptState) -> bool:
@@ -573,9 +573,9 @@ class SlotCore:
             slot.process = SlotProcessState.DYING
             self._port.kill(slot.index)
 
-    def _crash(self, slot: SlotState, outcome: AttemptOutcome, reason: str) -> None:
+    def _handle_crash(self, slot: SlotState, outcome: AttemptOutcome, reason: str) -> None:
         """Finish the attempts that a dead process had started. Queued attempts are unaffected."""
-        with self._queues_taken_back(slot.sent):
+        with self._drained_queues(slot.sent):
             for attempt in list(slot.sent):
                 if attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
                     self._finish(attempt, outcome, reason)
@@ -597,7 +597,7 @@ class SlotCore:
         if stop is not None and is_stopped:
             self._finish(attempt, stop, attempt.stop_reason or report.reason)
         elif has_file and not attempt.discarded:
-            self._leave_slot(attempt, Phase.STORING)
+            self._detach(attempt, Phase.STORING)
             self._port.store_result(attempt, report.path)
             if stop is not None:
                 # The attempt completed despite a stop request. The grace period still bounds the upload.
@@ -606,7 +606,7 @@ class SlotCore:
                 )
         else:
             result = report.data if report.result == "inline" else None
-            self._finish(attempt, REPORTED_AS[report.outcome], report.reason, result)
+            self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
 
     def _finish(
         self,
@@ -617,12 +617,12 @@ class SlotCore:
     ) -> None:
         """Remove an attempt and report it unless it was discarded. It must no longer be running."""
         del self._attempts[attempt.assignment.token]
-        self._leave_slot(attempt, Phase.ENDED)
+        self._detach(attempt, Phase.ENDED)
         ended = None if attempt.discarded else attempt.end(outcome, reason, result, self._port.now_ms())
         slot = self._slots[attempt.assignment.slot]
-        self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_at)
+        self._port.end_attempt(attempt, ended, slot.attempt_count > slot.refill_threshold)
 
-    def _leave_slot(self, attempt: AttemptState, phase: Phase) -> None:
+    def _detach(self, attempt: AttemptState, phase: Phase) -> None:
         """Detach an attempt that is not running from its slot, so that the next one can start."""
         self._stop_timer(attempt)
         previous, attempt.phase = attempt.phase, phase
@@ -635,7 +635,7 @@ class SlotCore:
         else:
             return
         if slot.index >= self._base_count and not slot.attempt_count:
-            self._start_timer(slot, IDLE_MS, lambda: self._remove_idle(slot))
+            self._start_timer(slot, IDLE_TIMEOUT_MS, lambda: self._remove_idle(slot))
 
     def _start_timer(
         self, owner: AttemptState | SlotState, delay_ms: int, callback: Callable[[], None]

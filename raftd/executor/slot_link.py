@@ -31,7 +31,7 @@ from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWr
 log = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 65_536
-_OUTPUT_BYTES = 262_144
+_MAX_READ_BYTES = 262_144
 _PIPE_BYTES = 1024 * 1024
 _THROTTLE_S = 0.02
 _F_SETPIPE_SZ = 1031
@@ -77,7 +77,7 @@ class SlotLink:
         self._sock = pipes.sock
         self._sock.setblocking(False)
         self._decoder = Decoder()
-        self._unsent = bytearray()
+        self._send_buffer = bytearray()
         self._output_pipes = [
             _OutputPipe(self, handler, pipes.stdout, STDOUT),
             _OutputPipe(self, handler, pipes.stderr, STDERR),
@@ -92,8 +92,8 @@ class SlotLink:
         if self._closed:
             return
         data = encode(frame)
-        if self._unsent:
-            self._unsent += data
+        if self._send_buffer:
+            self._send_buffer += data
             return
         try:
             sent = self._sock.send(data)
@@ -102,7 +102,7 @@ class SlotLink:
         except OSError:
             return
         if sent < len(data):
-            self._unsent += data[sent:]
+            self._send_buffer += data[sent:]
             self._loop.add_writer(self._sock, self._write)
 
     def read(self) -> bool:
@@ -173,12 +173,12 @@ class SlotLink:
 
     def _write(self) -> None:
         try:
-            del self._unsent[: self._sock.send(self._unsent)]
+            del self._send_buffer[: self._sock.send(self._send_buffer)]
         except BlockingIOError:
             return
         except OSError:
-            self._unsent.clear()
-        if not self._unsent:
+            self._send_buffer.clear()
+        if not self._send_buffer:
             self._loop.remove_writer(self._sock)
 
 
@@ -249,7 +249,7 @@ class _OutputPipe:
             return
         is_dropped = self.pipes is not None if output is None else output.is_over_limit(self._stream)
         if not is_dropped:
-            self._read(min(size, _OUTPUT_BYTES))
+            self._read(min(size, _MAX_READ_BYTES))
             return
         if output is not None:
             self._enlarge()  # so that throttling does not slow the task down
@@ -272,7 +272,7 @@ class _OutputPipe:
         """Read exactly ``size`` bytes, which must already be buffered."""
         output = self._handler.current_output(self._link, self.pipes) if size else None
         while size > 0:
-            data = os.read(self.fd, min(size, _OUTPUT_BYTES))
+            data = os.read(self.fd, min(size, _MAX_READ_BYTES))
             size -= len(data)
             if output is not None:
                 output.write(self._stream, data)
@@ -339,7 +339,7 @@ class BlobTransfers:
         """Upload a file in the background and reply with its digest. Retries transient errors indefinitely."""
         self._serve(link, request_id, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
 
-    def is_waiting(self, link: SlotLink) -> bool:
+    def has_transfer(self, link: SlotLink) -> bool:
         """Return whether this slot has a blob transfer in progress."""
         return link in self._transfers.values()
 
@@ -349,10 +349,10 @@ class BlobTransfers:
             if task_link is link:
                 task.cancel()
 
-    def _serve(self, link: SlotLink, request_id: str, work: Callable[[], Awaitable[BlobResponse]]) -> None:
+    def _serve(self, link: SlotLink, request_id: str, func: Callable[[], Awaitable[BlobResponse]]) -> None:
         async def respond() -> None:
             try:
-                response = await work()
+                response = await func()
             except RaftdError as error:
                 response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:
@@ -378,14 +378,14 @@ class BlobTransfers:
         return BlobResponse("", digest=ref.digest)
 
 
-async def _retry(work: Callable[[], Awaitable[T]], action: str, timeout_s: float = math.inf) -> T:
-    """Run ``work``, retrying transient errors with backoff for up to ``timeout_s`` after the first failure."""
+async def _retry(func: Callable[[], Awaitable[T]], action: str, timeout_s: float = math.inf) -> T:
+    """Run ``func``, retrying transient errors with backoff for up to ``timeout_s`` after the first failure."""
     backoff = ExponentialBackoff(_INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
     loop = asyncio.get_running_loop()
     deadline = math.inf
     while True:
         try:
-            return await work()
+            return await func()
         except RaftdError as error:
             delay_s = backoff.next_delay()
             deadline = min(deadline, loop.time() + timeout_s)  # a slow transfer must not use up the timeout

@@ -49,7 +49,7 @@ from raftd.slot.work_dirs import remove_slot_files
 
 log = logging.getLogger(__name__)
 
-BECAME_DAEMON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
+DAEMONIZED_REASON = "the task ended its process: it called os._exit(0), or it turned itself into a daemon"
 """The failure reason when a process exits with status 0 without sending a report."""
 
 _OUTPUT_EXCERPT_BYTES = 1024
@@ -99,9 +99,9 @@ class SlotPool(SlotPort):
         self._oom = oom
         self._links: dict[int, SlotLink] = {}  # by slot index, for slots that have a process
         self._outputs: dict[AttemptState, AttemptOutput] = {}
-        self._storing: dict[AttemptState, asyncio.Task[None]] = {}
+        self._uploads: dict[AttemptState, asyncio.Task[None]] = {}
         self._exiting: set[ProcessId] = set()
-        self._idle = IdleInterpreters()
+        self._idle_interpreters = IdleInterpreters()
         self._work_dir = config.node.data_dir.absolute() / "work"
         self.core = SlotCore(self, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
         self.control: SlotControl
@@ -158,7 +158,7 @@ class SlotPool(SlotPort):
 
     def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
         """Finish a dead slot's attempt and clean up. The whole process tree must have exited."""
-        crashed = self.core.current(link.slot)
+        attempt = self.core.current(link.slot)
         self.core.on_slot_exited(link.slot, outcome, reason)
         del self._links[link.slot]
         link.close()
@@ -168,15 +168,15 @@ class SlotPool(SlotPort):
         if self.core.is_closed:  # the files are deleted at the next startup
             remove_leaked(link.run_dir.glob("python-*"))
         else:
-            token = "" if crashed is None else crashed.token_text
+            token = "" if attempt is None else attempt.token_str
             asyncio.get_running_loop().run_in_executor(None, remove_slot_files, link.run_dir, token)
 
     def _classify_exit(self, link: SlotLink, process: str, status: int | None) -> tuple[AttemptOutcome, str]:
         """Map a wait status (None if unknown) to an attempt outcome and reason."""
         description = "unknown status" if status is None else describe_status(status, self._config.limits)
         if not description:
-            return AttemptOutcome.FAILED, BECAME_DAEMON
-        reason = self._with_last_line(link, f"{process} ended: {description}")
+            return AttemptOutcome.FAILED, DAEMONIZED_REASON
+        reason = self._append_stderr_line(link, f"{process} ended: {description}")
         return AttemptOutcome.CRASHED, self._oom.explain(reason, sigkill=is_sigkill(status))
 
     # --- slot_link.LinkHandler --------------------------------------------------------------------------------------
@@ -192,16 +192,16 @@ class SlotPool(SlotPort):
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
         """See ``LinkHandler.on_frames``."""
-        ended_count = 0
+        report_count = 0
         for frame in frames:
             if isinstance(frame, EndReport):
-                ended_count += 1
+                report_count += 1
                 self._enrich_report(link, frame)
                 if not self.core.on_report(link.slot, frame):
                     log.error("slot %d reported on unexpected attempt %s", link.slot, frame.token)
             else:
                 self._on_frame(link, frame)
-        return ended_count > 1 and self.core.sent_count(link.slot) >= _COALESCE_THRESHOLD
+        return report_count > 1 and self.core.sent_count(link.slot) >= _COALESCE_THRESHOLD
 
     def _on_frame(self, link: SlotLink, frame: Frame) -> None:
         if isinstance(frame, ProgressReport):
@@ -248,14 +248,14 @@ class SlotPool(SlotPort):
                 task_stderr = stderr[: max(len(stderr) - report.traceback_bytes, 0)]
                 report.data += last_lines(output.tail(STDOUT), task_stderr, free_bytes)
         if report.only_status:
-            report.reason = self._with_last_line(link, report.reason)
+            report.reason = self._append_stderr_line(link, report.reason)
         if report.outcome == "failed":
             report.reason = self._oom.explain(report.reason, sigkill=report.sigkill)
         # Must come last, so that the reason quotes the program's final line rather than this one.
         if report.killed and (output := self.current_output(link)) is not None:
             output.write(STDERR, f"raftd: {report.killed}\n".encode())
 
-    def _with_last_line(self, link: SlotLink, reason: str) -> str:
+    def _append_stderr_line(self, link: SlotLink, reason: str) -> str:
         """Append the last line of stderr, which usually explains a failure, to the reason."""
         output = self.current_output(link)
         line = "" if output is None else last_line(output.tail(STDERR))
@@ -271,7 +271,7 @@ class SlotPool(SlotPort):
         candidates = {}
         for link in self._links.values():
             attempt = self.core.current(link.slot)
-            if attempt is None or self._blobs.is_waiting(link):
+            if attempt is None or self._blobs.has_transfer(link):
                 continue
             if (output := self._outputs.get(attempt)) is None or not output.is_full:
                 candidates[attempt] = link.pid
@@ -294,16 +294,16 @@ class SlotPool(SlotPort):
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         return self._links[attempt.assignment.slot].queue.put(self._build_request(attempt, deadline_ms))
 
-    def take_back(self, slot: int) -> Collection[str]:
-        return self._links[slot].queue.take_back()
+    def drain_queue(self, slot: int) -> Collection[str]:
+        return self._links[slot].queue.drain_queue()
 
     def stop(self, attempt: AttemptState) -> None:
         link = self._links[attempt.assignment.slot]
-        link.send(StopRequest(attempt.token_text))
+        link.send(StopRequest(attempt.token_str))
         self.control.term(link.serial)
 
-    def signal(self, attempt: AttemptState, number: int) -> None:
-        self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_text, number))
+    def signal(self, attempt: AttemptState, signum: int) -> None:
+        self._links[attempt.assignment.slot].send(SignalRequest(attempt.token_str, signum))
 
     def kill(self, slot: int) -> None:
         self.control.kill(self._links[slot].serial)
@@ -329,28 +329,28 @@ class SlotPool(SlotPort):
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
         self._outputs.pop(attempt).end()
-        self._storing[attempt] = asyncio.create_task(self._store(attempt, path))
+        self._uploads[attempt] = asyncio.create_task(self._store(attempt, path))
 
     def remove_result(self, path: bytes) -> None:
         self._blobs.remove_file(path)
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         if attempt in self._outputs:
             self._outputs.pop(attempt).end()
-        if attempt in self._storing:
-            self._storing.pop(attempt).cancel()
-        self._idle.on_ended(attempt)
+        if attempt in self._uploads:
+            self._uploads.pop(attempt).cancel()
+        self._idle_interpreters.on_ended(attempt)
         if ended is not None and self._logs.is_silent(ended.task_id, ended.attempt):
             ended = replace(ended, measured=replace(ended.measured, silent=True))
-        self.attach.on_ended(ended, can_wait)
+        self.attach.on_ended(ended, can_defer)
 
     def report_waiting(self) -> None:
         self.attach.on_waiting()
 
     async def _store(self, attempt: AttemptState, path: bytes) -> None:
-        stored = await self._blobs.store(path, attempt.assignment.task_id)
-        del self._storing[attempt]
-        self.core.on_stored(attempt, stored)
+        result = await self._blobs.store(path, attempt.assignment.task_id)
+        del self._uploads[attempt]
+        self.core.on_stored(attempt, result)
 
     def _build_request(self, attempt: AttemptState, deadline_ms: int) -> RunRequest:
         assignment, config = attempt.assignment, self._config
@@ -358,7 +358,7 @@ class SlotPool(SlotPort):
             task_id=assignment.task_id,
             attempt=assignment.attempt,
             crashes=assignment.crashes,
-            token=attempt.token_text,
+            token=attempt.token_str,
             kind=assignment.kind,
             args=assignment.args,
             payload=assignment.payload,
@@ -394,5 +394,5 @@ class SlotPool(SlotPort):
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
-            request.end_first = self._idle.evict_for(attempt, interpreter_owner(request))
+            request.end_first = self._idle_interpreters.evict_for(attempt, interpreter_owner(request))
         return request

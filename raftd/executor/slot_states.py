@@ -15,7 +15,7 @@ from raftd.base.measured import NOT_MEASURED, Measured
 from raftd.scheduler.state.attach import Assignment, AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken, StopReason
 
-STOPPED_AS = {
+STOP_OUTCOMES = {
     StopReason.CANCELLED: AttemptOutcome.CANCELLED,
     StopReason.TIMED_OUT: AttemptOutcome.TIMED_OUT,
     # Only the attempt is cancelled; the scheduler requeues the task.
@@ -24,7 +24,7 @@ STOPPED_AS = {
 }
 """Maps a stop reason to the attempt's outcome."""
 
-REPORTED_AS = {
+REPORT_OUTCOMES = {
     "succeeded": AttemptOutcome.SUCCEEDED,
     "failed": AttemptOutcome.FAILED,
     "stopped": AttemptOutcome.FAILED,  # for example, the task interrupted itself
@@ -93,7 +93,7 @@ class AttemptState(Struct, eq=False):
     """The mutable state of one attempt.
 
     Attributes:
-        token_text: the fencing token as it appears in slot frames.
+        token_str: the fencing token as it appears in slot frames.
         started_at_ms: raftd's estimate of the start time; 0 if not started.
         stopping: the pending stop request, if any.
         stop_outcome, stop_reason: what to report for a stopped attempt. The outcome is None unless it was stopped.
@@ -106,7 +106,7 @@ class AttemptState(Struct, eq=False):
     """
 
     assignment: Assignment
-    token_text: str
+    token_str: str
     phase: Phase = Phase.UNSENT
     started_at_ms: int = 0
     stopping: StopReason | None = None
@@ -186,9 +186,9 @@ class SlotState(Struct, eq=False):
         sent: attempts sent but not yet reported, in order. raftd treats the first as current, although the process may
             already be running a later one.
         newest: the highest fencing token accepted.
-        refill_at: low-water mark for ``attempt_count``. At or below it, reports are sent immediately so that the leader
+        refill_threshold: low-water mark for ``attempt_count``. At or below it, reports are sent immediately so that the leader
             refills the slot.
-        resend_at: low-water mark for ``sent``, at which more attempts are sent. Lowered if the queue was full.
+        send_threshold: low-water mark for ``sent``, at which more attempts are sent. Lowered if the queue was full.
         has_lease: whether the process may outlive the node lease. The extension belongs to the current attempt, so no
             other attempt is sent while it applies.
         cancel_timer: cancels an added slot's idle timer.
@@ -198,9 +198,9 @@ class SlotState(Struct, eq=False):
     process: SlotProcessState = SlotProcessState.ABSENT
     unsent: deque[AttemptState] = field(default_factory=deque)
     sent: deque[AttemptState] = field(default_factory=deque)
-    newest: FencingToken | None = None
-    refill_at: int = 0
-    resend_at: int = 0
+    max_token: FencingToken | None = None
+    refill_threshold: int = 0
+    send_threshold: int = 0
     has_lease: bool = False
     cancel_timer: Callable[[], None] | None = None
 

@@ -45,24 +45,24 @@ class StallMonitor:
         interval_ms = min(self._timeouts_ms.values()) / _CHECKS_PER_TIMEOUT
         # (idle time, baseline CPU time) per attempt. Idle time is a sum of sampling intervals, because a clock would
         # also count time during which the machine or this node was suspended.
-        idle: dict[AttemptState, tuple[float, int]] = {}
+        samples: dict[AttemptState, tuple[float, int]] = {}
         while True:
             await asyncio.sleep(interval_ms / 1000)
-            watched = {
+            slot_pids = {
                 attempt: pid
                 for attempt, pid in self._running().items()
                 if attempt.assignment.kind in self._timeouts_ms
             }
-            cpu_ms = await self._sample_cpu_ms(list(watched.values()))
-            previous, idle = idle, {}
-            for attempt, pid in watched.items():
+            cpu_ms = await self._sample_cpu_ms(list(slot_pids.values()))
+            previous, samples = samples, {}
+            for attempt, pid in slot_pids.items():
                 if pid not in cpu_ms:
                     continue
                 timeout_ms = self._timeouts_ms[attempt.assignment.kind]
                 idle_ms, baseline_ms = previous.get(attempt, (-interval_ms, cpu_ms[pid]))
                 if cpu_ms[pid] - baseline_ms > _MIN_CPU_SHARE * timeout_ms:
                     idle_ms, baseline_ms = -interval_ms, cpu_ms[pid]
-                idle[attempt] = (idle_ms + interval_ms, baseline_ms)
+                samples[attempt] = (idle_ms + interval_ms, baseline_ms)
                 if idle_ms + interval_ms >= timeout_ms:
                     self._on_stalled(attempt)
 

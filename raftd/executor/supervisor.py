@@ -54,7 +54,7 @@ _LAYOUT = struct.Struct("!BBHIIxxxxq")
 
 MESSAGE_BYTES = _LAYOUT.size
 
-FDS_COUNT = 5
+FD_COUNT = 5
 """The number of file descriptors passed with ``SPAWNED``, in ``supervisor_client.SlotPipes`` field order."""
 
 _QUEUE_TYPE = socket.SOCK_SEQPACKET if syscalls.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET
@@ -168,8 +168,8 @@ class SlotProcess:
         "cause",
         "dying",
         "index",
+        "lease_expired",
         "lease_ms",
-        "outlived",
         "pid",
         "serial",
         "spawned_at_ms",
@@ -184,7 +184,7 @@ class SlotProcess:
         self.spawned_at_ms = syscalls.boottime_ms()
         self.status: int | None = None
         self.lease_ms = 0
-        self.outlived = False
+        self.lease_expired = False
         self.dying = False
         self.cause = ExitCause.EXITED
         self.tree = {pid}
@@ -217,7 +217,7 @@ class Supervisor:
         self._start_backoffs: defaultdict[int, ExponentialBackoff[int]] = defaultdict(
             lambda: ExponentialBackoff(_RESPAWN_INITIAL_MS, _RESPAWN_MAX_MS)
         )
-        self._desired = set(range(slots))  # slots that should have a process
+        self._desired_slots = set(range(slots))  # slots that should have a process
         self._next_kill_ms = 0  # next _kill_dying round, while any slot is dying
         self._kill_backoff = ExponentialBackoff(_KILL_INTERVAL_MS, _KILL_INTERVAL_MAX_MS)
         self._survivors: set[int] = set()  # pids signalled in the last _kill_dying round
@@ -228,12 +228,12 @@ class Supervisor:
 
     def run(self) -> None:
         """Run until raftd closes the socket or sends ``QUIT``, and all slot processes have exited."""
-        self._catch_signals()
+        self._install_signal_handlers()
         self._control.setblocking(False)
         self._poll.register(self._control, select.POLLIN)
         if self._acquire_lock():
             self._clear_leftovers()
-            self._report(SupervisorMessage(Op.READY, pid=os.getpid()))
+            self._send(SupervisorMessage(Op.READY, pid=os.getpid()))
         while not self._closing or self._slots:
             self._start_due_slots()
             self._wait(self._timeout_ms())
@@ -244,29 +244,29 @@ class Supervisor:
 
     # --- polling ----------------------------------------------------------------------------------------------------
 
-    def _catch_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         reader, writer = os.pipe()
         for fd in (reader, writer):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         # System shutdown sends SIGTERM to every process. Ignore it, and let raftd stop the attempts and close the
         # socket. Use no-op handlers because slots would inherit SIG_IGN.
-        for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, lambda *_: None)
+        for signum in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signum, lambda *_: None)
         self._wake_fd = reader
         self._poll.register(reader, select.POLLIN)
 
     def _timeout_ms(self) -> int:
         now = syscalls.boottime_ms()
-        bounds = [60_000]
+        timeouts_ms = [60_000]
         if any(slot.dying for slot in self._slots):
-            bounds.append(self._next_kill_ms - now)
+            timeouts_ms.append(self._next_kill_ms - now)
         if self._deadline_ms is not None:
-            bounds.append(min(self._deadline_ms - now, _LEASE_POLL_MS))
-        outlived = [slot for slot in self._slots if slot.outlived and not slot.dying]
-        bounds.extend(min(slot.lease_ms - now, _LEASE_POLL_MS) for slot in outlived)
-        bounds.extend(due - now for due in self._start_at_ms.values())
-        return max(0, min(bounds))
+            timeouts_ms.append(min(self._deadline_ms - now, _LEASE_POLL_MS))
+        lease_expired = [slot for slot in self._slots if slot.lease_expired and not slot.dying]
+        timeouts_ms.extend(min(slot.lease_ms - now, _LEASE_POLL_MS) for slot in lease_expired)
+        timeouts_ms.extend(due_ms - now for due_ms in self._start_at_ms.values())
+        return max(0, min(timeouts_ms))
 
     def _wait(self, timeout_ms: int) -> None:
         if not self._closing:
@@ -301,15 +301,15 @@ class Supervisor:
         if message.op is Op.LEASE:
             self._deadline_ms = message.value
             for slot in self._slots:
-                slot.outlived = False
+                slot.lease_expired = False
         elif message.op is Op.QUIT:
             self._close()
         elif message.op is Op.ADD:
-            self._desired.add(message.slot)
+            self._desired_slots.add(message.slot)
             if all(slot.index != message.slot for slot in self._slots):
                 self._start_at_ms.setdefault(message.slot, 0)
         elif message.op is Op.REMOVE:
-            self._desired.discard(message.slot)
+            self._desired_slots.discard(message.slot)
             self._start_at_ms.pop(message.slot, None)
             for slot in self._slots:
                 if slot.index == message.slot:
@@ -324,7 +324,7 @@ class Supervisor:
                     elif message.op is Op.SLOT_LEASE:
                         slot.lease_ms = message.value
 
-    def _report(self, message: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
+    def _send(self, message: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
         # Never block: a suspended raftd must not stall this loop.
         self._outbox.append((message.encode(), fds))
         self._flush()
@@ -376,25 +376,25 @@ class Supervisor:
             self._receive()
 
     def _kill_leftovers(self) -> set[int]:
-        return kill_marked(self._mark, spared=(os.getpid(), os.getppid()))  # this process and its guard
+        return kill_marked(self._mark, exclude=(os.getpid(), os.getppid()))  # this process and its guard
 
     # --- slots ------------------------------------------------------------------------------------------------------
 
     def _start_due_slots(self) -> None:
         now = syscalls.boottime_ms()
-        for index in [index for index, due in self._start_at_ms.items() if due <= now]:
+        for index in [index for index, due_ms in self._start_at_ms.items() if due_ms <= now]:
             del self._start_at_ms[index]
             self._spawn(index)
 
     def _spawn(self, index: int) -> None:
         self._serial += 1
-        ours, theirs = (sock.detach() for sock in socket.socketpair())
+        parent_fd, child_fd = (sock.detach() for sock in socket.socketpair())
         queue_writer, queue_reader = (
             sock.detach() for sock in socket.socketpair(socket.AF_UNIX, _QUEUE_TYPE)
         )
         out_reader, out_writer = os.pipe()
         err_reader, err_writer = os.pipe()
-        for_raftd = (ours, out_reader, err_reader, queue_writer, queue_reader)
+        raftd_fds = (parent_fd, out_reader, err_reader, queue_writer, queue_reader)
         try:
             pid = os.posix_spawn(
                 sys.executable,
@@ -404,28 +404,28 @@ class Supervisor:
                     (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
                     (os.POSIX_SPAWN_DUP2, out_writer, 1),
                     (os.POSIX_SPAWN_DUP2, err_writer, 2),
-                    (os.POSIX_SPAWN_DUP2, theirs, SOCKET_FD),
+                    (os.POSIX_SPAWN_DUP2, child_fd, SOCKET_FD),
                     (os.POSIX_SPAWN_DUP2, self._lock_fd, LOCK_FD),
                     (os.POSIX_SPAWN_DUP2, queue_reader, QUEUE_FD),
                 ],
             )
         except OSError as error:
             print(f"raftd supervisor: cannot start slot {index}: {error}", file=sys.stderr, flush=True)
-            for fd in for_raftd:
+            for fd in raftd_fds:
                 os.close(fd)
             self._schedule_respawn(index)
         else:
             self._slots.append(SlotProcess(index, self._serial, pid))
-            self._report(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), for_raftd)
+            self._send(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), raftd_fds)
         finally:
-            for fd in (theirs, out_writer, err_writer):
+            for fd in (child_fd, out_writer, err_writer):
                 os.close(fd)
 
     def _slot_command(self, index: int) -> list[str]:
-        is_added, counts_sleep = index >= self._base_count, syscalls.includes_suspend()
-        numbers = (self._serial, self._nice, os.getpid(), int(is_added), int(counts_sleep))
+        is_added, with_suspend = index >= self._base_count, syscalls.includes_suspend()
+        int_args = (self._serial, self._nice, os.getpid(), int(is_added), int(with_suspend))
         seed = os.environ.get("PYTHONHASHSEED", "")
-        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, numbers), seed, self._work_dir]
+        return [sys.executable, "-m", syscalls.SLOT_MODULE, *map(str, int_args), seed, self._work_dir]
 
     def _schedule_respawn(self, index: int) -> None:
         if not self._closing:
@@ -456,9 +456,9 @@ class Supervisor:
         if self._deadline_ms is not None and now >= self._deadline_ms:
             self._deadline_ms = None
             for slot in self._slots:
-                slot.outlived = True
+                slot.lease_expired = True
         for slot in self._slots:
-            if slot.outlived and now >= slot.lease_ms:
+            if slot.lease_expired and now >= slot.lease_ms:
                 self._start_killing(slot, ExitCause.EXPIRED)
 
     def _kill_dying(self) -> None:
@@ -469,13 +469,13 @@ class Supervisor:
         table = process_table()
         # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
         # slots are subreapers and keep their own orphans.
-        healthy = {slot.pid for slot in self._slots if not slot.dying}
-        roots = children(os.getpid(), table) - healthy
+        healthy_pids = {slot.pid for slot in self._slots if not slot.dying}
+        roots = children(os.getpid(), table) - healthy_pids
         # Kill parents first, or a slot could report its child's death as a task crash.
-        in_order = [*roots, *syscalls.descendants_in_order(roots, table)]
-        to_kill = set(in_order)
+        kill_order = [*roots, *syscalls.descendants_in_order(roots, table)]
+        to_kill = set(kill_order)
         update_trees(self._slots, to_kill, table)
-        survivors = to_kill - send_signal(in_order, signal.SIGKILL)
+        survivors = to_kill - send_signal(kill_order, signal.SIGKILL)
         if not syscalls.LINUX:
             self._kill_groups()
         if survivors != self._survivors:
@@ -497,10 +497,10 @@ class Supervisor:
                     send_signal((slot.pid,), signal.SIGKILL)
 
     def _report_exit(self, slot: SlotProcess) -> None:
-        self._report(
+        self._send(
             SupervisorMessage(Op.EXITED, slot.index, slot.serial, slot.pid, slot.status or 0, slot.cause)
         )
-        if self._closing or slot.index not in self._desired:
+        if self._closing or slot.index not in self._desired_slots:
             return
         # A slot exits with status 0 to be recycled after a task. Any other early exit is a startup failure.
         failed_early = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
@@ -535,25 +535,25 @@ def fork_guard(control_fd: int) -> None:
     Args:
         control_fd: the socket to raftd. Only the child keeps it open, so raftd sees EOF when the supervisor dies.
     """
-    guard = os.getpid()
-    child = os.fork()
-    if child:
+    guard_pid = os.getpid()
+    child_pid = os.fork()
+    if child_pid:
         os.close(control_fd)
-        _guard(child)
+        _run_guard(child_pid)
     os.setsid()
     syscalls.die_with_parent(signal.SIGKILL)
-    if os.getppid() != guard:
+    if os.getppid() != guard_pid:
         os._exit(1)
 
 
-def _guard(supervisor: int) -> NoReturn:
+def _run_guard(supervisor_pid: int) -> NoReturn:
     # System shutdown sends SIGTERM to every process. If the guard exited, the kernel would kill the supervisor while
     # raftd is still stopping attempts.
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)
     syscalls.set_process_title(GUARD_NAME)
     syscalls.become_subreaper()
-    while os.waitpid(-1, 0)[0] != supervisor:
+    while os.waitpid(-1, 0)[0] != supervisor_pid:
         continue
     kill_descendants()
     os._exit(0)
@@ -561,8 +561,8 @@ def _guard(supervisor: int) -> NoReturn:
 
 def main(arguments: list[str]) -> int:
     """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES COUNTS_SLEEP``."""
-    control_fd, directory, mark, slots, nice, open_files, counts_sleep = arguments
-    if not int(counts_sleep):
+    control_fd, directory, mark, slots, nice, open_files, with_suspend = arguments
+    if not int(with_suspend):
         syscalls.exclude_suspend()
     # An ignored SIGCHLD is inherited. It would make the kernel reap children automatically, and the guard could not
     # wait for the supervisor.

@@ -23,7 +23,7 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import FD_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ class SupervisorClient:
         self._inbox = b""
         self._fds: list[int] = []
         self._deadline_ms = 0
-        self._added: set[int] = set()
+        self._added_slots: set[int] = set()
         self._ready = asyncio.Event()
         self._exited = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -158,10 +158,10 @@ class SupervisorClient:
     def set_added(self, index: int, enabled: bool) -> None:
         """Start or stop an added slot's process."""
         if not enabled:
-            self._added.discard(index)
+            self._added_slots.discard(index)
             self._send(SupervisorMessage(Op.REMOVE, slot=index))
-        elif index not in self._added:
-            self._added.add(index)
+        elif index not in self._added_slots:
+            self._added_slots.add(index)
             self._send(SupervisorMessage(Op.ADD, slot=index))
 
     # --- process lifecycle ------------------------------------------------------------------------------------------
@@ -189,26 +189,26 @@ class SupervisorClient:
     def _launch(self, loop: asyncio.AbstractEventLoop) -> None:
         config = self._config
         (config.node.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
-        ours, theirs = socket.socketpair()
-        with theirs:
+        parent_sock, child_sock = socket.socketpair()
+        with child_sock:
             command = [
                 sys.executable, "-m", "raftd.executor.supervisor",
-                str(theirs.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
+                str(child_sock.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
                 str(int(syscalls.includes_suspend())),
             ]  # fmt: skip
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                env=self._env(),
+                pass_fds=[child_sock.fileno()],
+                env=self._build_env(),
                 cwd=config.node.data_dir,
                 start_new_session=True,
             )
-        ours.setblocking(False)
-        self._sock = ours
+        parent_sock.setblocking(False)
+        self._sock = parent_sock
         self._inbox = b""
-        loop.add_reader(ours, self._on_readable)
+        loop.add_reader(parent_sock, self._on_readable)
         if self._deadline_ms:
             self._send(SupervisorMessage(Op.LEASE, value=self._deadline_ms))
 
@@ -216,7 +216,7 @@ class SupervisorClient:
         assert self._process is not None
         self._process.wait()
 
-    def _env(self) -> Mapping[str, str]:
+    def _build_env(self) -> Mapping[str, str]:
         env = self._config.base_env()
         env[STORE_VARIABLE] = f"{self._config.store_id:016x}"
         # When raftd runs from an uninstalled checkout, the child needs PYTHONPATH to import it.
@@ -245,7 +245,7 @@ class SupervisorClient:
         assert self._sock is not None
         while True:
             try:
-                data, fds, _, _ = socket.recv_fds(self._sock, MESSAGE_BYTES - len(self._inbox), FDS_COUNT)
+                data, fds, _, _ = socket.recv_fds(self._sock, MESSAGE_BYTES - len(self._inbox), FD_COUNT)
             except BlockingIOError:
                 return
             except ConnectionError:
@@ -265,12 +265,12 @@ class SupervisorClient:
     def _on_message(self, message: SupervisorMessage, fds: list[int]) -> None:
         if message.op is Op.READY:
             self._pid = message.pid
-            for index in self._added:
+            for index in self._added_slots:
                 self._send(SupervisorMessage(Op.ADD, slot=index))
             self._ready.set()
             self._listener.on_ready()
         elif message.op is Op.SPAWNED:
-            if len(fds) < FDS_COUNT:
+            if len(fds) < FD_COUNT:
                 self._replace_unreachable(message, fds)
                 return
             sock, stdout, stderr, *queue = fds

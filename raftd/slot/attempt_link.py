@@ -61,14 +61,14 @@ class AttemptLink:
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
         self._interruptible = False
-        self._term_pending = False
+        self._sigterm_pending = False
         self._progress_at, self._done_sent = 0.0, False
         self._main_thread = get_ident()
         self._send_lock = allocate_lock()  # held by non-main threads while they send
-        self._blocked_by_task: set[int] = set()  # forking threads that already had SIGTERM blocked
-        self._blob_requests = 0
+        self._masked_threads: set[int] = set()  # forking threads that already had SIGTERM blocked
+        self._blob_request_count = 0
 
-    def begin(self, request: RunRequest) -> TaskContext:
+    def begin_attempt(self, request: RunRequest) -> TaskContext:
         """Reset the per-attempt state and return the new attempt's context."""
         self._token = request.token
         self.stopped = False
@@ -86,7 +86,7 @@ class AttemptLink:
         )
         return self._context
 
-    def end(self) -> None:
+    def end_attempt(self) -> None:
         """Mute progress from lingering threads, which could interleave with a large ``EndReport``."""
         with self._send_lock:
             self._token = ""
@@ -96,14 +96,14 @@ class AttemptLink:
     def install_sigterm_handler(self) -> None:
         """Install the handler that turns a stop request into ``TaskCancelled``."""
         # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
-        self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_term) != self._on_term
+        self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_sigterm) != self._on_sigterm
 
     def poll_stop(self) -> None:
         """Set ``stopped`` if a stop request arrived, even if the task handled, ignored or blocked SIGTERM."""
         if self.channel.intact:
             self._drain_socket()
             if self.channel.has_frames:
-                self.take_stop()
+                self.consume_stop()
 
     def prepare_for_forks(self) -> None:
         """Give forked children the default SIGTERM action, as multiprocessing expects, and keep them off the socket.
@@ -117,11 +117,11 @@ class AttemptLink:
 
     def _block_sigterm(self) -> None:
         if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
-            self._blocked_by_task.add(get_ident())
+            self._masked_threads.add(get_ident())
 
     def _unblock_sigterm(self) -> None:
-        if get_ident() in self._blocked_by_task:
-            self._blocked_by_task.remove(get_ident())
+        if get_ident() in self._masked_threads:
+            self._masked_threads.remove(get_ident())
         else:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
@@ -140,8 +140,8 @@ class AttemptLink:
             LimitExceeded: ``limit_error`` is set.
         """
         self._interruptible = True
-        if self._term_pending or self.channel.has_frames:
-            self._on_term()
+        if self._sigterm_pending or self.channel.has_frames:
+            self._on_sigterm()
         if self.limit_error:
             raise LimitExceeded(self.limit_error)
 
@@ -151,14 +151,14 @@ class AttemptLink:
 
     def expect_stop(self) -> None:
         """Poll for a stop request once interrupts are enabled, in case another process received its signal."""
-        self._term_pending = True
+        self._sigterm_pending = True
 
     @property
     def is_interruptible(self) -> bool:
         """Whether an exception from a signal handler would land in task code rather than ours."""
         return self._interruptible
 
-    def _on_term(self, *_: object) -> None:
+    def _on_sigterm(self, *_: object) -> None:
         """Drain the socket and raise ``TaskCancelled`` if it held a stop request for the current attempt.
 
         raftd sends the request first and SIGTERM second. The signal is only a wakeup, so a late one cannot cancel the
@@ -166,15 +166,15 @@ class AttemptLink:
         is killed after the grace period.
         """
         if not self._interruptible:
-            self._term_pending = True
+            self._sigterm_pending = True
             return
         self._interruptible = False
-        self._term_pending = True
-        while self._term_pending:  # another signal may arrive meanwhile
-            self._term_pending = False
+        self._sigterm_pending = True
+        while self._sigterm_pending:  # another signal may arrive meanwhile
+            self._sigterm_pending = False
             self._drain_socket()
         self._interruptible = True
-        if self.take_stop():
+        if self.consume_stop():
             raise TaskCancelled("the attempt was stopped")
 
     def _drain_socket(self) -> None:
@@ -184,13 +184,13 @@ class AttemptLink:
         except BlockingIOError:
             return
 
-    def take_stop(self) -> bool:
+    def consume_stop(self) -> bool:
         """Consume buffered stop requests. If one targets the current attempt, set ``stopped`` and return True.
 
         If the task has closed the socket, no request can arrive, so SIGTERM alone counts as one.
         """
         should_stop = not self.channel.intact
-        while (stop := self.channel.take(StopRequest)) is not None:
+        while (stop := self.channel.pop(StopRequest)) is not None:
             should_stop = should_stop or stop.token == self._token
         if should_stop:
             self.stopped = True
@@ -198,10 +198,10 @@ class AttemptLink:
                 self._context.cancelled = True
         return should_stop
 
-    def take_signals(self) -> list[int]:
+    def consume_signals(self) -> list[int]:
         """Consume buffered signal requests and return the signals meant for the current attempt."""
         signals = []
-        while (request := self.channel.take(SignalRequest)) is not None:
+        while (request := self.channel.pop(SignalRequest)) is not None:
             if request.token == self._token:
                 signals.append(request.number)
         return signals
@@ -254,19 +254,19 @@ class AttemptLink:
 
     def _request_blob(self, make_request: Callable[[str], Frame], label: str) -> BlobResponse:
         """Send a blob request and wait for its response."""
-        self._blob_requests += 1
+        self._blob_request_count += 1
         was_interruptible, self._interruptible = self._interruptible, False
-        request_id = f"{self._token}/{self._blob_requests}"
+        request_id = f"{self._token}/{self._blob_request_count}"
         connected = self.channel.send(make_request(request_id))
         while True:
-            response = self.channel.take(BlobResponse)
+            response = self.channel.pop(BlobResponse)
             if response is not None and response.question == request_id:
                 break  # other responses are left over from interrupted requests
             if response is None:
                 if not connected:
                     self._interruptible = was_interruptible
                     raise OSError(f"{label}: {_FDS_CLOSED}")
-                if self.take_stop():
+                if self.consume_stop():
                     raise TaskCancelled("the attempt was stopped")
                 connected = self.channel.receive()
         if was_interruptible:
@@ -278,7 +278,7 @@ class AttemptLink:
 
     def make_workdir(self) -> Path:
         """Return the attempt's private directory."""
-        return self._workdir.use(self._token)
+        return self._workdir.get_or_create(self._token)
 
     def clean_workdir(self) -> None:
         """Discard the contents of the attempt's private directory."""

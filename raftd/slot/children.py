@@ -14,10 +14,10 @@ from typing import NoReturn
 
 from raftd.slot import syscalls
 
-_PARENT_CHECK_MS = 1_000
+_PARENT_POLL_MS = 1_000
 """Polling interval for supervisor liveness on macOS, which has no parent-death signal."""
 
-_EXIT_CHECK_MS = 50
+_EXIT_POLL_MS = 50
 
 _MAXRSS_BYTES = 1024 if syscalls.LINUX else 1
 _RSS_SLACK_BYTES = 2 << 20
@@ -33,7 +33,7 @@ class ChildReaper:
         supervisor: the parent's pid.
 
     Attributes:
-        interpreters: the children whose process trees ``kill_others`` spares.
+        interpreters: the children whose process trees ``kill_task_processes`` spares.
         idle: idle interpreter -> descriptor that becomes readable when its submitter exits. ``wait`` then shuts it
             down.
         exiting: interpreter that is shutting down -> deadline at which ``wait`` kills it.
@@ -44,29 +44,29 @@ class ChildReaper:
             interpreters.
     """
 
-    def __init__(self, supervisor: int) -> None:
-        self.interpreters: set[int] = set()
-        self.idle: dict[int, int] = {}
-        self.exiting: dict[int, int] = {}
+    def __init__(self, supervisor_pid: int) -> None:
+        self.interpreter_pids: set[int] = set()
+        self.submitter_fds: dict[int, int] = {}
+        self.deadlines: dict[int, int] = {}
         self.exit_grace_ms = 0
         self.was_terminated = False
         self.cpu_ms = self.peak_bytes = 0
         self._counts_orphans = True  # False if orphans may come from a dead interpreter
-        self._supervisor = supervisor
+        self._supervisor_pid = supervisor_pid
         self._pid = os.getpid()
         self._statuses: dict[int, int] = {}  # wait statuses of interpreters and awaited children
-        self._denied: set[int] = set()  # other users' processes, which we cannot kill
+        self._unkillable_pids: set[int] = set()  # other users' processes, which we cannot kill
         self._wakeup_reader, self._wakeup_writer = os.pipe()
         for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
         for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(signum, lambda *_: None)
-        signal.signal(signal.SIGTERM, self._on_term)
+        signal.signal(signal.SIGTERM, self._on_sigterm)
         syscalls.die_with_parent(signal.SIGTERM)
         self._exit_if_orphaned()
 
-    def release(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset signal handling and close the wakeup pipe in a newly forked interpreter."""
         signal.set_wakeup_fd(-1)
         os.close(self._wakeup_reader)
@@ -75,20 +75,20 @@ class ChildReaper:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    def _on_term(self, *_: object) -> None:
+    def _on_sigterm(self, *_: object) -> None:
         if os.getpid() != self._pid:
             return  # a forked interpreter that has not installed its own handler yet
         self.was_terminated = True
         self._exit_if_orphaned()
 
     def _exit_if_orphaned(self) -> None:
-        if os.getppid() != self._supervisor:
+        if os.getppid() != self._supervisor_pid:
             self.exit(1)
 
     def exit(self, status: int = 0) -> NoReturn:
         """Kill all descendants and exit."""
-        self.interpreters.clear()
-        self.kill_others()
+        self.interpreter_pids.clear()
+        self.kill_task_processes()
         os._exit(status)
 
     def wait(self, fds: Iterable[int], timeout_ms: int | None = None) -> list[int]:
@@ -98,24 +98,24 @@ class ChildReaper:
             The descriptors that are readable or at EOF.
         """
         poll = select.poll()
-        for fd in (self._wakeup_reader, *fds, *self.idle.values()):
+        for fd in (self._wakeup_reader, *fds, *self.submitter_fds.values()):
             poll.register(fd, select.POLLIN)
         if not syscalls.LINUX:
-            timeout_ms = _PARENT_CHECK_MS if timeout_ms is None else min(timeout_ms, _PARENT_CHECK_MS)
-        if self.exiting:
-            syscalls.send_signal(self.exiting, syscalls.EXIT_SIGNAL)
-            timeout_ms = _EXIT_CHECK_MS if timeout_ms is None else min(timeout_ms, _EXIT_CHECK_MS)
+            timeout_ms = _PARENT_POLL_MS if timeout_ms is None else min(timeout_ms, _PARENT_POLL_MS)
+        if self.deadlines:
+            syscalls.send_signal(self.deadlines, syscalls.EXIT_SIGNAL)
+            timeout_ms = _EXIT_POLL_MS if timeout_ms is None else min(timeout_ms, _EXIT_POLL_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
         if self._wakeup_reader in readable:
             readable.remove(self._wakeup_reader)
             os.read(self._wakeup_reader, 4096)
-        for pid, fd in list(self.idle.items()):
+        for pid, fd in list(self.submitter_fds.items()):
             if fd in readable:
                 readable.remove(fd)
                 self.request_exit(pid)
-        for pid, deadline_ms in list(self.exiting.items()):
+        for pid, deadline_ms in list(self.deadlines.items()):
             if syscalls.boottime_ms() >= deadline_ms:
-                # `kill_others` would also kill any program that is running.
+                # `kill_task_processes` would also kill any program that is running.
                 syscalls.send_signal(syscalls.descendants((pid,), syscalls.process_table()), signal.SIGKILL)
                 self.kill(pid)
                 self._counts_orphans = False
@@ -125,9 +125,9 @@ class ChildReaper:
 
     def request_exit(self, pid: int) -> None:
         """Start an idle interpreter's graceful shutdown without waiting for it. Idempotent."""
-        self.idle.pop(pid, None)
+        self.submitter_fds.pop(pid, None)
         if pid not in self._statuses:
-            self.exiting.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
+            self.deadlines.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
 
     def reset_usage(self) -> None:
         """Reset the usage counters for the next program."""
@@ -150,10 +150,10 @@ class ChildReaper:
                 break
             if reaped_pid == 0:
                 break
-            if reaped_pid == pid or reaped_pid in self.interpreters:
+            if reaped_pid == pid or reaped_pid in self.interpreter_pids:
                 self._statuses[reaped_pid] = status
-            if reaped_pid in self.interpreters:
-                self.exiting.pop(reaped_pid, None)
+            if reaped_pid in self.interpreter_pids:
+                self.deadlines.pop(reaped_pid, None)
                 # Its children have been reparented to us. Do not charge them to a running program.
                 syscalls.send_signal((-reaped_pid,), signal.SIGKILL)
                 self._counts_orphans = False
@@ -166,27 +166,27 @@ class ChildReaper:
 
         The status is None if something else reaped the child, or if SIGCHLD was ignored.
         """
-        self.interpreters.discard(pid)
+        self.interpreter_pids.discard(pid)
         return self._statuses.pop(pid, None)
 
     def kill(self, pid: int) -> None:
         """Kill a child and its process group, and reap the child."""
-        self.idle.pop(pid, None)
-        self.exiting.pop(pid, None)
-        self.interpreters.discard(pid)
+        self.submitter_fds.pop(pid, None)
+        self.deadlines.pop(pid, None)
+        self.interpreter_pids.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
             syscalls.send_signal((-pid, pid), signal.SIGKILL)
             _reap(pid)
 
-    def others(self, table: Mapping[int, int]) -> set[int]:
+    def task_roots(self, table: Mapping[int, int]) -> set[int]:
         """Return our children in the process table, excluding interpreters."""
-        return syscalls.children(os.getpid(), table) - self.interpreters
+        return syscalls.children(os.getpid(), table) - self.interpreter_pids
 
-    def has_others(self) -> bool:
-        """Return whether ``kill_others`` has any child to kill or reap."""
-        return bool(syscalls.own_children() - self.interpreters - self._denied)
+    def has_task_processes(self) -> bool:
+        """Return whether ``kill_task_processes`` has any child to kill or reap."""
+        return bool(syscalls.child_pids() - self.interpreter_pids - self._unkillable_pids)
 
-    def kill_others(self) -> dict[int, str]:
+    def kill_task_processes(self) -> dict[int, str]:
         """Kill and reap all descendants except the interpreters' process trees.
 
         This includes daemons, because the slot is a subreaper.
@@ -195,16 +195,16 @@ class ChildReaper:
             The names of the killed processes, by pid.
         """
         names: dict[int, str] = {}
-        denied = self._denied = set()
-        while to_kill := syscalls.own_children() - self.interpreters - denied:
+        unkillable = self._unkillable_pids = set()
+        while to_kill := syscalls.child_pids() - self.interpreter_pids - unkillable:
             table = syscalls.process_table()
             tree = to_kill | syscalls.descendants(to_kill, table)
             names |= {pid: name for pid in tree if pid in table and (name := syscalls.process_name(pid))}
-            denied |= syscalls.send_signal(tree, signal.SIGKILL)
-            for pid in to_kill - denied:
+            unkillable |= syscalls.send_signal(tree, signal.SIGKILL)
+            for pid in to_kill - unkillable:
                 if (usage := _reap(pid)) is not None and self._counts_orphans:
                     self._add_usage(usage)
-        return {pid: name for pid, name in names.items() if pid not in denied}
+        return {pid: name for pid, name in names.items() if pid not in unkillable}
 
 
 def _is_child(pid: int) -> bool:

@@ -97,7 +97,7 @@ class RunRequest(Frame, tag=1):
     stderr: str = ""
     exit_grace_ms: int = 0
 
-    def environment(self, submitted: Mapping[bytes, bytes]) -> dict[str, str]:
+    def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.
 
         Args:
@@ -105,7 +105,7 @@ class RunRequest(Frame, tag=1):
                 set ``RAFTCTL_TOKEN`` for another cluster keeps that token.
         """
         variables = self.credentials | self.env
-        env = {name: value for name, value in variables.items() if name.encode() not in submitted}
+        env = {name: value for name, value in variables.items() if name.encode() not in submitter_env}
         env.pop(SURROUNDINGS_VARIABLE, None)  # holds a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
@@ -151,10 +151,10 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     - The node sets resource limits, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
-    private = not request.program or (
+    is_dedicated = not request.program or (
         project and (len(request.files) > 1 or request.outputs or request.limits)
     )
-    token = request.token if private else ""
+    token = request.token if is_dedicated else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
     return InterpreterOwner(
         request.kind,
@@ -451,7 +451,7 @@ class Channel:
         self._frames.extend(self._decoder.feed(data))
         return bool(data)
 
-    def take(self, frame_type: type[F]) -> F | None:
+    def pop(self, frame_type: type[F]) -> F | None:
         """Pop the first buffered frame of this type, if any."""
         for frame in self._frames:
             if isinstance(frame, frame_type):
@@ -461,7 +461,7 @@ class Channel:
 
     def wait_for(self, frame_type: type[F]) -> F | None:
         """Block until a frame of this type arrives, and pop it. Return None if the socket is closed."""
-        while (frame := self.take(frame_type)) is None:
+        while (frame := self.pop(frame_type)) is None:
             if not self.receive():
                 return None
         return frame
@@ -548,7 +548,7 @@ def read_report(run_dir: Path) -> EndReport | None:
     return report
 
 
-MAX_REASON = 500
+MAX_REASON_CHARS = 500
 
 
 def describe_error(error: BaseException, suffix: str = "") -> str:
@@ -561,9 +561,9 @@ def describe_error(error: BaseException, suffix: str = "") -> str:
 
 
 def shorten(text: str, suffix: str = "") -> str:
-    """Collapse ``text`` to one line and truncate it so that it fits in ``MAX_REASON`` together with ``suffix``."""
+    """Collapse ``text`` to one line and truncate it so that it fits in ``MAX_REASON_CHARS`` together with ``suffix``."""
     text = " ".join(text.split()).removesuffix(":")
-    max_chars = MAX_REASON - len(suffix) - 2 if suffix else MAX_REASON
+    max_chars = MAX_REASON_CHARS - len(suffix) - 2 if suffix else MAX_REASON_CHARS
     text = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
     return (f"{text}: {suffix}" if suffix else text).encode("utf-8", "replace").decode()
 
@@ -591,7 +591,7 @@ class QueueWriter:
 
     Args:
         writer: the write end.
-        reader: the read end, shared between the slot and ``take_back``.
+        reader: the read end, shared between the slot and ``drain_queue``.
     """
 
     def __init__(self, writer: socket.socket, reader: socket.socket) -> None:
@@ -612,7 +612,7 @@ class QueueWriter:
             return False
         return True
 
-    def take_back(self) -> frozenset[str]:
+    def drain_queue(self) -> frozenset[str]:
         """Retract all queued attempts and return their tokens.
 
         This races with the slot, so the result can have gaps: with 4, 5 and 6 queued, we may retract 4 and 6 while the
@@ -649,11 +649,11 @@ class QueueReader:
         return self._sock.fileno()
 
     def detach(self) -> None:
-        """Make ``take`` return None in this process from now on, including a call that a signal just interrupted."""
+        """Make ``pop`` return None in this process from now on, including a call that a signal just interrupted."""
         with open(os.devnull, "rb") as devnull:
             os.dup2(devnull.fileno(), self.fileno(), inheritable=False)
 
-    def take(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
+    def pop(self, *, wait: bool = True) -> RunRequest | LargeRequest | None:
         """Dequeue the next attempt, or return None if raftd has closed the queue.
 
         Args:
@@ -671,13 +671,13 @@ class QueueReader:
         return _queue_decoder.decode(self._buffer[:size]) if size else None
 
 
-def take_request(queue: QueueReader, channel: Channel, *, wait: bool = True) -> RunRequest | None:
+def dequeue_request(queue: QueueReader, channel: Channel, *, wait: bool = True) -> RunRequest | None:
     """Like ``QueueReader.take``, but resolve a ``LargeRequest`` over ``channel``.
 
     Return None if raftd has closed the queue or the channel.
     """
     channel.clear()  # drop the previous attempt's stop requests and blob responses
-    request = queue.take(wait=wait)
+    request = queue.pop(wait=wait)
     if isinstance(request, LargeRequest):
         channel.send(FetchRequest())
         return channel.wait_for(RunRequest)

@@ -44,10 +44,10 @@ from raftd.slot.frames import (
     RunRequest,
     add_failure_result,
     add_result,
+    dequeue_request,
     describe_error,
     interpreter_owner,
     shorten,
-    take_request,
     write_report,
 )
 from raftd.slot.launch import Environment, Launch, set_limits
@@ -60,9 +60,9 @@ from raftd.slot.stdio import (
     are_descriptors_intact,
     has_unread_output,
     open_placeholders,
+    redirect_to_pipes,
     restore_stdio,
     set_up_stdio,
-    use_new_pipes,
 )
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
@@ -139,7 +139,7 @@ class Interpreter:
         if request is None:
             return
         owner = interpreter_owner(request)
-        with use_new_pipes() as readers:
+        with redirect_to_pipes() as readers:
             self._channel.send(
                 OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), readers
             )
@@ -148,8 +148,8 @@ class Interpreter:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
-            result = self._run(request)
-            self._link.end()
+            result = self._run_attempt(request)
+            self._link.end_attempt()
             if isinstance(result, CommandLine):
                 self._slot.send(result)
                 request = self._receive_from_slot()
@@ -185,7 +185,7 @@ class Interpreter:
 
     def _next_request(self) -> RunRequest | None:
         try:
-            if (request := take_request(self._queue, self._channel)) or not self.must_exit:
+            if (request := dequeue_request(self._queue, self._channel)) or not self.must_exit:
                 return request
         except BlockingIOError:
             pass  # idle timeout
@@ -200,13 +200,13 @@ class Interpreter:
 
     # --- attempts ---------------------------------------------------------------------------------------------------
 
-    def _run(self, request: RunRequest) -> CommandLine | tuple[EndReport, bool]:
+    def _run_attempt(self, request: RunRequest) -> CommandLine | tuple[EndReport, bool]:
         """Run an attempt.
 
         Returns:
             Its report and whether this process is reusable, or a command line if the kind runs a program.
         """
-        context = self._link.begin(request)
+        context = self._link.begin_attempt(request)
         try:
             if self._kind is None:
                 self._kind = registry.find(request.kind)
@@ -221,9 +221,9 @@ class Interpreter:
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
                 return EndReport(request.token, "failed", reason=describe_error(error)), True
-        return self._call(kind, request, context)
+        return self._invoke(kind, request, context)
 
-    def _call(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
+    def _invoke(self, kind: TaskKind, request: RunRequest, context: TaskContext) -> tuple[EndReport, bool]:
         """Call the kind's function. Return the report and whether this process is reusable."""
         report = EndReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
@@ -267,7 +267,7 @@ class Interpreter:
                 report.measured = Measured(missing_module=shorten(error.missing_module))
         else:
             report.outcome = "succeeded"
-        is_clean = self._complete(report, kind.result, request, result)
+        is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request or a limit can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
@@ -335,11 +335,11 @@ class Interpreter:
         """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""
         if isinstance(error, TaskFailed):
             return shorten(str(error), violation), error.result
-        trace = error.__traceback__  # the first frame is `_call`, so skip it
+        trace = error.__traceback__  # the first frame is `_invoke`, so skip it
         traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         return describe_error(error, violation), b""
 
-    def _complete(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
+    def _finalize_report(self, report: EndReport, mode: str, request: RunRequest, result: Any) -> bool:
         """Clean up and attach the result to the report. Return whether this process is reusable."""
         is_clean = False
         try:
@@ -369,12 +369,12 @@ class Interpreter:
         if not limits:
             return
 
-        def on_cpu(*_: object) -> None:
+        def on_cpu_limit(*_: object) -> None:
             self._link.limit_error = limits.cpu_error()
             if self._link.is_interruptible:
                 raise LimitExceeded(self._link.limit_error)
 
-        self._limits = ProcessLimits(limits, on_cpu)
+        self._limits = ProcessLimits(limits, on_cpu_limit)
         self._link.without_file_limit = self._limits.without_file_limit
         self._limits.apply()
 
@@ -384,13 +384,13 @@ class Interpreter:
             self._limits = None
 
 
-def _exit_if_forked(parent: int) -> None:
+def _exit_if_forked(parent_pid: int) -> None:
     """Exit if this is a child that the task forked.
 
     A child that returns from the task function exits here, as it would at the end of a script. Otherwise it would act
     as a second interpreter, cleaning up and reporting the attempt while its parent is still running.
     """
-    if os.getpid() == parent:
+    if os.getpid() == parent_pid:
         return
     status = 1
     try:
@@ -424,18 +424,18 @@ def _must_recycle(request: RunRequest) -> bool:
         # A gRPC client's thread exits when the client is finalized, which after joblib.Parallel takes a GC pass. That
         # is much cheaper than starting a new interpreter.
         gc.collect()
-    children = syscalls.own_children()
+    children = syscalls.child_pids()
     return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 
 
-def serve(slot: int, interpreter: Interpreter) -> NoReturn:
+def serve(slot_pid: int, interpreter: Interpreter) -> NoReturn:
     """Initialize a new interpreter process, run attempts and exit.
 
     Args:
         slot: the slot's pid. The kernel kills this process if the slot dies.
     """
     syscalls.die_with_parent(signal.SIGKILL)
-    if os.getppid() != slot:
+    if os.getppid() != slot_pid:
         os._exit(1)
     os.setpgid(0, 0)
     syscalls.become_subreaper()
@@ -457,8 +457,8 @@ def main(arguments: list[str]) -> NoReturn:
     ``LOCK_FD`` is the supervisor's lock. ``IN_PROJECT`` is 1 for a Python project, and ``WITH_SUSPEND`` is 1 if system
     suspend counts against leases. See ``Interpreter`` for the rest.
     """
-    *numbers, run_dir, tmp_dir = arguments
-    slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, with_suspend = map(int, numbers)
+    *int_args, run_dir, tmp_dir = arguments
+    slot, slot_fd, channel_fd, queue_fd, lock_fd, threads, in_project, with_suspend = map(int, int_args)
     if not with_suspend:
         syscalls.exclude_suspend()
     set_up_stdio()

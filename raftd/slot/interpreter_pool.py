@@ -101,7 +101,7 @@ class InterpreterProcess:
         if not self.channel.has_frames:
             with suppress(BlockingIOError):
                 self.channel.receive(socket.MSG_DONTWAIT)
-        return self.channel.take(Frame)
+        return self.channel.pop(Frame)
 
     def close(self) -> None:
         """Release the descriptors and scratch directory. The process must have exited."""
@@ -146,8 +146,8 @@ class InterpreterPool:
         """Return the existing interpreter for this attempt, if any, and mark it busy."""
         process = self._by_owner.get(interpreter_owner(request))
         if process is not None:
-            self._children.idle.pop(process.pid, None)
-            while process.pid in self._children.exiting and not self._children.has_exited(process.pid):
+            self._children.submitter_fds.pop(process.pid, None)
+            while process.pid in self._children.deadlines and not self._children.has_exited(process.pid):
                 self._children.wait(())
         return process
 
@@ -165,28 +165,28 @@ class InterpreterPool:
         tmp_dir = self._run_dir / f"python-{self._serial}"
         tmp_dir.mkdir(0o700)
         owner = interpreter_owner(launch.request)
-        for old in self._by_owner.values():
-            if old.owner.program == owner.program and old.owner.reloads < owner.reloads:
-                self._children.request_exit(old.pid)  # its code is stale, and it may hold a lot of memory
+        for proc in self._by_owner.values():
+            if proc.owner.program == owner.program and proc.owner.reloads < owner.reloads:
+                self._children.request_exit(proc.pid)  # its code is stale, and it may hold a lot of memory
         if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can reject it
             launch.env = dict(self._environment.original)
         with ExitStack() as stack:
             stack.callback(remove_tree, tmp_dir)
-            ours, theirs = socket.socketpair()
-            stack.callback(ours.close)
+            parent_sock, child_sock = socket.socketpair()
+            stack.callback(parent_sock.close)
             pipe = stack.enter_context(hangup_pipe())
-            with theirs:
-                command = self._command(launch, tmp_dir, stack)
+            with child_sock:
+                command = self._spawn_command(launch, tmp_dir, stack)
                 if command is None:
-                    pid = self._fork(owner.kind, theirs.detach(), pipe, tmp_dir, threads)
+                    pid = self._fork(owner.kind, child_sock.detach(), pipe, tmp_dir, threads)
                 else:
-                    pid = self._spawn(command, launch, theirs.fileno(), pipe, tmp_dir, threads)
+                    pid = self._spawn(command, launch, child_sock.fileno(), pipe, tmp_dir, threads)
             syscalls.kill_group_on_hangup(pipe, pid)
-            self._children.interpreters.add(pid)
+            self._children.interpreter_pids.add(pid)
             program_fd = _open_submitter_pidfd(launch)
             if program_fd >= 0:
                 stack.callback(os.close, program_fd)
-            channel = Channel(ours.detach())
+            channel = Channel(parent_sock.detach())
             stack.callback(channel.close)
             process = InterpreterProcess(owner, pid, channel, tmp_dir, program_fd, stack.pop_all())
         self._by_owner[owner] = process
@@ -196,7 +196,7 @@ class InterpreterPool:
         """Kill an interpreter's process tree and drop it from the pool. The slot must not be running a program."""
         self._by_owner.pop(process.owner, None)
         self._children.kill(process.pid)
-        self._children.kill_others()
+        self._children.kill_task_processes()
         shared_memory.remove_leaked((process.tmp_dir,))
         process.close()
 
@@ -208,7 +208,7 @@ class InterpreterPool:
         if process.owner.token:
             self.remove(process)
         elif process.program_fd >= 0:
-            self._children.idle[process.pid] = process.program_fd
+            self._children.submitter_fds[process.pid] = process.program_fd
 
     def evict_idle(self) -> None:
         """Remove dead interpreters, and shut down expired or surplus ones.
@@ -217,7 +217,7 @@ class InterpreterPool:
         """
         now_ms = syscalls.boottime_ms()
         by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
-        is_memory_low = len(by_age) > 1 and syscalls.available_memory() < LOW_MEMORY_FRACTION
+        is_memory_low = len(by_age) > 1 and syscalls.available_memory_fraction() < LOW_MEMORY_FRACTION
         max_idle = 1 if is_memory_low else MAX_IDLE
         for position, process in enumerate(by_age):
             if self._children.has_exited(process.pid):
@@ -227,12 +227,12 @@ class InterpreterPool:
 
     def timeout_ms(self) -> int | None:
         """Return the time until ``evict_idle`` is next due, or None if no interpreter is idle."""
-        since_ms = [p.idle_since_ms for p in self._by_owner.values() if p.pid not in self._children.exiting]
+        since_ms = [p.idle_since_ms for p in self._by_owner.values() if p.pid not in self._children.deadlines]
         return max(0, min(since_ms) + self._keep_alive_ms - syscalls.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
 
-    def _command(self, launch: Launch, tmp_dir: Path, stack: ExitStack) -> Sequence[str] | None:
+    def _spawn_command(self, launch: Launch, tmp_dir: Path, stack: ExitStack) -> Sequence[str] | None:
         """Return the command prefix for spawning an interpreter, or None if a fork will do."""
         if PROJECT in launch.request.files:
             directory = tmp_dir / "project"
@@ -244,13 +244,13 @@ class InterpreterPool:
         options = (
             () if program is None else tuple(flag for flag in program.options if flag not in _SKIP_FLAGS)
         )
-        if program is not None and _has_own_python(launch):
+        if program is not None and _needs_other_python(launch):
             return program.executable, *options, "-c", _startup_code([], with_node_packages=False)
         if (
             syscalls.LINUX
             and not options
             and not launch.request.gpus
-            and not _has_own_encoding(launch)
+            and not _encoding_differs(launch)
             and _pth_mtimes() == self._pth_mtimes
             and _hash_seed(launch) == HASH_SEED
             and _startup_variables(launch.env) == _startup_variables(self._environment.original)
@@ -263,16 +263,16 @@ class InterpreterPool:
         if kind == "python":
             # Preload, so that all forks share the import.
             importlib.import_module("raftd.tasks.pickles")
-        slot = os.getpid()
+        slot_pid = os.getpid()
         pid = os.fork()
         if pid:
             os.close(slot_fd)
             return pid
         try:
-            self._children.release()
+            self._children.reset_after_fork()
             self._close_slot_fds(slot_fd, pipe)
             serve(
-                slot,
+                slot_pid,
                 Interpreter(
                     Channel(slot_fd),
                     self._channel,
@@ -286,13 +286,13 @@ class InterpreterPool:
         finally:
             os._exit(1)
 
-    def _close_slot_fds(self, *needed: int) -> None:
+    def _close_slot_fds(self, *extra_fds: int) -> None:
         """In a forked child, close the descriptors that belong to the slot and its other interpreters.
 
         Their wrapper objects still exist here, but are never finalized because the child exits without unwinding the
         stack. They therefore cannot close a descriptor number that has been reused.
         """
-        keep = {*needed, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *task_fds()}
+        keep = {*extra_fds, self._channel.fileno(), self._queue.fileno(), self._lock_fd, *task_fds()}
         for fd in map(int, os.listdir("/proc/self/fd")):
             if fd not in keep:
                 with suppress(OSError):  # listdir's own descriptor is already closed
@@ -303,19 +303,19 @@ class InterpreterPool:
     ) -> int:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
-        numbers = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
+        int_args = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
         env = self._environment.original | _startup_variables(launch.env)
         if in_project:  # PYTHONPATH would shadow the project's packages
             env.pop(b"PYTHONPATH", None)
-        if _has_own_encoding(launch):
+        if _encoding_differs(launch):
             env = {name: value for name, value in env.items() if not name.startswith(_LOCALE_VARIABLES)}
             env |= {name: value for name, value in launch.env.items() if name.startswith(_LOCALE_VARIABLES)}
-        if _has_own_python(launch):  # it needs the submitter's environment, not the node's
+        if _needs_other_python(launch):  # it needs the submitter's environment, not the node's
             env = launch.env_in(str(tmp_dir))
         if launch.request.gpus:  # a kind's module may use the GPUs at import time
             env = with_gpus(env, launch.request, self._environment.original)
         process = subprocess.Popen(
-            [*command, *map(str, numbers), str(self._run_dir), str(tmp_dir)],
+            [*command, *map(str, int_args), str(self._run_dir), str(tmp_dir)],
             stdin=subprocess.DEVNULL,
             cwd=tmp_dir,
             env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},
@@ -348,7 +348,7 @@ from raftd.slot.own_packages import import_first
 import_first({main.__module__!r}, {node_path!r}, {list(project)!r}, {with_node_packages}).main(sys.argv[1:])"""
 
 
-def _has_own_python(launch: Launch) -> bool:
+def _needs_other_python(launch: Launch) -> bool:
     """Return whether the submitter is local but uses a different Python or virtualenv than the node."""
     program = _main_program(launch)
     if (
@@ -359,15 +359,15 @@ def _has_own_python(launch: Launch) -> bool:
     ):
         return False
     # A virtualenv is identified by the symlink's directory, not its name (python, python3).
-    theirs, ours = (
+    submitter_python, node_python = (
         (path.parent.resolve(), path.resolve()) for path in map(Path, (program.executable, sys.executable))
     )
     # With an embedded Python, as in PyInstaller, `sys.executable` is the application itself.
     is_python = os.path.basename(program.executable).startswith("python")
-    return theirs != ours and is_python and os.access(program.executable, os.X_OK)
+    return submitter_python != node_python and is_python and os.access(program.executable, os.X_OK)
 
 
-def _has_own_encoding(launch: Launch) -> bool:
+def _encoding_differs(launch: Launch) -> bool:
     """Return whether the submitter's filesystem encoding differs from ours."""
     return launch.runtime is not None and launch.runtime.encoding not in ("", sys.getfilesystemencoding())
 

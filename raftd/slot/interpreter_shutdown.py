@@ -28,7 +28,7 @@ def final_cleanup() -> None:
     """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants."""
     _flush_files()
     denied: set[int] = set()
-    while syscalls.own_children() and (
+    while syscalls.child_pids() and (
         survivors := syscalls.descendants((os.getpid(),), syscalls.process_table()) - denied
     ):
         denied |= syscalls.send_signal(survivors, signal.SIGKILL)

@@ -111,9 +111,9 @@ class Launch:
         self.runtime = runtime
         submitter_env = runtime.env if runtime is not None else {}
         self.env: dict[bytes, bytes] = dict(node_env if runtime is None else runtime.environment(node_env))
-        for stale in self.env.keys() & _NOT_INHERITED:
-            if stale.decode() not in request.env:  # keep variables set explicitly with --env
-                del self.env[stale]
+        for variable in self.env.keys() & _NOT_INHERITED:
+            if variable.decode() not in request.env:  # keep variables set explicitly with --env
+                del self.env[variable]
         for flags in self.env.keys() & _MAKE_FLAGS:
             self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
         # Python buffers 8 KiB when writing to a pipe, which would stall `raftctl logs -f`.
@@ -131,11 +131,11 @@ class Launch:
         Some programs, such as Blender, trust ``PWD``. The inherited value is kept only if it resolves to this directory
         or the user set it explicitly.
         """
-        path, inherited = os.fsencode(directory), self.env.get(b"PWD", b"")
-        if inherited == path or "PWD" in self.request.env:
+        path, inherited_pwd = os.fsencode(directory), self.env.get(b"PWD", b"")
+        if inherited_pwd == path or "PWD" in self.request.env:
             return self.env
         with suppress(OSError):  # the inherited directory does not exist here
-            if os.path.isabs(inherited) and os.path.samefile(inherited, path):
+            if os.path.isabs(inherited_pwd) and os.path.samefile(inherited_pwd, path):
                 return self.env
         return self.env | {b"PWD": os.path.realpath(path) if b"/.." in path else path}
 
@@ -163,10 +163,10 @@ class Launch:
         """
         rlimits = {}
         for name, (soft, hard) in ({} if self.runtime is None else self.runtime.limits).items():
-            number = _rlimits_by_name().get(name)
-            if number is not None:  # None if it exists only on the submitter's OS
-                ceiling = hard if os.geteuid() == 0 else min_rlimit(hard, resource.getrlimit(number)[1])
-                rlimits[number] = (min_rlimit(soft, ceiling), ceiling)
+            rlimit = _rlimits_by_name().get(name)
+            if rlimit is not None:  # None if it exists only on the submitter's OS
+                ceiling = hard if os.geteuid() == 0 else min_rlimit(hard, resource.getrlimit(rlimit)[1])
+                rlimits[rlimit] = (min_rlimit(soft, ceiling), ceiling)
         return rlimits
 
 
@@ -239,8 +239,8 @@ class Environment:
 
 def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
     """Set this process's rlimits, which its children inherit."""
-    for number, pair in limits.items():
-        resource.setrlimit(number, pair)
+    for rlimit, pair in limits.items():
+        resource.setrlimit(rlimit, pair)
 
 
 @cache

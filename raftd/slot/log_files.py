@@ -36,9 +36,9 @@ class LogFiles:
     def copy(self) -> bool:
         """Copy the next chunk of new output from each file. Return whether there was any."""
         has_copied = False
-        for fd, copied in self._copied_bytes.items():
+        for fd, copied_bytes in self._copied_bytes.items():
             # `echo >/dev/stderr` reopens and truncates the file.
-            offset = copied if os.fstat(self.descriptors[fd]).st_size >= copied else 0
+            offset = copied_bytes if os.fstat(self.descriptors[fd]).st_size >= copied_bytes else 0
             if data := os.pread(self.descriptors[fd], _COPY_BYTES, offset):
                 self._copied_bytes[fd] = offset + os.write(fd, data)
                 has_copied = True
@@ -64,7 +64,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 raise TaskFailed(
                     f"{name!r} would be deleted with the task's directory; choose one of this node with --cwd"
                 )
-            descriptors[fd] = _create(os.path.join(directory or "", launch.recode(name)), launch.umask)
+            descriptors[fd] = _open_log(os.path.join(directory or "", launch.recode(name)), launch.umask)
             files.callback(os.close, descriptors[fd])
         logs = LogFiles(descriptors)
         yield logs
@@ -72,7 +72,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
             continue
 
 
-def _create(path: str, umask: int | None) -> int:
+def _open_log(path: str, umask: int | None) -> int:
     previous_umask = None if umask is None else os.umask(umask)
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)

@@ -39,10 +39,10 @@ from raftd.slot.frames import (
     QueueReader,
     RunRequest,
     SlotReady,
+    dequeue_request,
     describe_error,
     read_report,
     shorten,
-    take_request,
 )
 from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.launch import Environment, Launch, ThreadBudget
@@ -52,7 +52,7 @@ from raftd.slot.programs import (
     describe_spawn_error,
     usage_monitor,
 )
-from raftd.slot.resource_limits import USAGE_CHECK_MS, ResourceLimits, describe_status, is_sigkill
+from raftd.slot.resource_limits import USAGE_POLL_MS, ResourceLimits, describe_status, is_sigkill
 from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
@@ -82,13 +82,13 @@ class Slot:
         queue: QueueReader,
         lock_fd: int,
         run_dir: Path,
-        supervisor: int,
+        supervisor_pid: int,
         is_added: bool,
     ) -> None:
         self._channel = channel
         self._queue = queue
         self._run_dir = run_dir
-        self._children = ChildReaper(supervisor)
+        self._children = ChildReaper(supervisor_pid)
         self._link = AttemptLink(channel, run_dir)
         self._programs = ProgramRunner(self._link, self._children)
         self._environment = Environment()
@@ -110,7 +110,7 @@ class Slot:
             self._interpreters.evict_idle()
             if self._children.wait([self._queue.fileno()], self._interpreters.timeout_ms()):
                 try:
-                    request = take_request(self._queue, self._channel, wait=False)
+                    request = dequeue_request(self._queue, self._channel, wait=False)
                 except BlockingIOError:
                     continue  # raftd retracted the attempt
                 if request is None:
@@ -130,7 +130,7 @@ class Slot:
         # The slot knows only the built-in kinds. Third-party kinds are imported in interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
-            self._report(self._run_program(kind.program(request.args), request))
+            self._send_report(self._run_program(kind.program(request.args), request))
             return None
         process = self._interpreters.find(request)
         if process is not None and self._children.has_exited(process.pid):
@@ -140,23 +140,23 @@ class Slot:
             threads = self._thread_budget.threads_for(request.slots)
             result = self._try_launch(request, lambda launch: self._interpreters.start(launch, threads))
             if isinstance(result, EndReport):
-                self._report(result)
+                self._send_report(result)
                 return None
             process = result
             # The interpreter enforces the per-attempt CPU limit itself.
-            self._monitor(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
+            self._set_monitor(process, request, ResourceLimits(memory_bytes=request.limits.memory_bytes))
         # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
         return self._supervise(process, request)
 
-    def _try_launch(self, request: RunRequest, work: Callable[[Launch], T]) -> T | EndReport:
-        """Call ``work`` with the attempt's launch parameters, converting any failure to an ``EndReport``."""
+    def _try_launch(self, request: RunRequest, action: Callable[[Launch], T]) -> T | EndReport:
+        """Call ``action`` with the attempt's launch parameters, converting any failure to an ``EndReport``."""
         outcome: Outcome = "failed"
         try:
-            context = self._link.begin(request)
+            context = self._link.begin_attempt(request)
             threads = self._thread_budget.threads_for(request.slots)
-            return work(Launch(request, context, self._environment.original, threads))
+            return action(Launch(request, context, self._environment.original, threads))
         except BuildFailed as error:
             error.report.reason = f"the packages of the project cannot be installed: {error.report.reason}"
             return error.report
@@ -185,7 +185,7 @@ class Slot:
         report.started_at_ms, report.ended_at_ms = started_at_ms, syscalls.boottime_ms()
         return report
 
-    def _report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
+    def _send_report(self, report: EndReport, *, from_interpreter: bool = False) -> None:
         """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""
         # The slot cannot tell whether an interpreter's pipes are empty.
         report.has_output = report.has_output or from_interpreter or has_unread_output()
@@ -200,7 +200,7 @@ class Slot:
 
     # --- interpreters -----------------------------------------------------------------------------------------------
 
-    def _monitor(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
+    def _set_monitor(self, process: InterpreterProcess, request: RunRequest, limits: ResourceLimits) -> None:
         process.usage = usage_monitor(limits, request.memory_bytes, lambda _: {process.pid})
 
     def _supervise(self, process: InterpreterProcess, request: RunRequest) -> RunRequest | None:
@@ -223,14 +223,14 @@ class Slot:
                     return frame if isinstance(frame, RunRequest) else None
                 case CommandLine():
                     self._interpreters.set_idle(process)
-                    self._report(self._run_program(frame.argv, request))
+                    self._send_report(self._run_program(frame.argv, request))
                     return None
                 case EndReport():
                     self._finish_call(process, frame)
                     return None
                 case Isolated():
                     process.is_isolated = True
-                    self._monitor(process, request, request.limits)
+                    self._set_monitor(process, request, request.limits)
                     continue
             if has_exited:
                 self._report_crash(process, request)
@@ -239,20 +239,20 @@ class Slot:
                 self._children.was_terminated, process.was_terminated = False, True
                 syscalls.send_signal((process.pid,), signal.SIGTERM)
                 syscalls.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
-            if process.usage is not None and (violation := process.usage.exceeded()):
+            if process.usage is not None and (violation := process.usage.check_limits()):
                 report = EndReport(request.token, "failed", violation, started_at_ms=started_at_ms)
                 report.ended_at_ms = syscalls.boottime_ms()
                 self._finish_call(process, report)
                 return None
-            timeout_ms = None if process.usage is None else USAGE_CHECK_MS
+            timeout_ms = None if process.usage is None else USAGE_POLL_MS
             self._children.wait([process.channel.fileno()], timeout_ms)
 
     def _finish_call(self, process: InterpreterProcess, report: EndReport) -> None:
         """Add usage to an interpreter's report, keep or remove the interpreter, and forward the report."""
         report.sigterm = process.was_terminated
         if process.usage is not None:
-            violation, used = process.usage.finish_call(process.pid)
-            report.measured = replace(report.measured, usage=Usage(*used))
+            violation, usage = process.usage.finish_call(process.pid)
+            report.measured = replace(report.measured, usage=Usage(*usage))
             if violation and report.outcome == "succeeded":
                 report.outcome, report.reason, report.output_files = "failed", violation, {}
                 if report.result == "file":
@@ -264,7 +264,7 @@ class Slot:
             self._interpreters.remove(process)
         else:
             self._interpreters.set_idle(process)
-        self._report(report, from_interpreter=report.interpreter is None)
+        self._send_report(report, from_interpreter=report.interpreter is None)
 
     def _report_crash(self, process: InterpreterProcess, request: RunRequest) -> None:
         """Report that an interpreter died while holding the queue."""
@@ -279,7 +279,7 @@ class Slot:
             )
         if report is not None:
             report.sigterm = process.was_terminated
-            self._report(report, from_interpreter=True)
+            self._send_report(report, from_interpreter=True)
         else:
             self._channel.send(ProcessExited(status))
             self._wait_for_raftd()
@@ -304,7 +304,7 @@ def main(arguments: list[str]) -> None:
     system suspend counts against leases. ``HASH_SEED`` is the node's ``PYTHONHASHSEED``. The slot also inherits
     ``SOCKET_FD``, ``LOCK_FD`` and ``QUEUE_FD``.
     """
-    serial, nice, supervisor, is_added, with_suspend, hash_seed, work = arguments
+    serial, nice, supervisor_pid, is_added, with_suspend, hash_seed, work_dir = arguments
     if not int(with_suspend):
         syscalls.exclude_suspend()
     enter_session(int(nice))
@@ -312,7 +312,7 @@ def main(arguments: list[str]) -> None:
     syscalls.raise_oom_score()
     syscalls.become_subreaper()
     set_up_stdio()
-    run_dir = make_run_dir(Path(work), int(supervisor), int(serial))
+    run_dir = make_run_dir(Path(work_dir), int(supervisor_pid), int(serial))
     os.chdir(run_dir)
     # The supervisor's value was meant only for the slot itself.
     del os.environ["PYTHONHASHSEED"]
@@ -324,7 +324,7 @@ def main(arguments: list[str]) -> None:
     lock = ReservedFd(LOCK_FD)
     queue = QueueReader(QUEUE_FD)
     open_placeholders(SOCKET_FD, LOCK_FD, QUEUE_FD)
-    slot = Slot(channel, queue, lock.fd, run_dir, int(supervisor), bool(int(is_added)))
+    slot = Slot(channel, queue, lock.fd, run_dir, int(supervisor_pid), bool(int(is_added)))
     gc.collect()
     gc.freeze()
     slot.serve()

@@ -26,7 +26,7 @@ from raftd.slot.frames import EndReport, describe_error, shorten
 from raftd.slot.launch import Launch, min_rlimit, set_limits
 from raftd.slot.log_files import COPY_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.resource_limits import (
-    USAGE_CHECK_MS,
+    USAGE_POLL_MS,
     ResourceLimits,
     UsageMonitor,
     describe_status,
@@ -37,10 +37,10 @@ from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_
 from raftd.slot.work_dirs import visible_files
 from raftd.tasks.context import TaskFailed
 
-_INTERRUPTED_WAIT_MS = 500
+_INTERRUPT_GRACE_MS = 500
 """How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""
 
-_NO_FILES = LogFiles({})
+_NO_LOG_FILES = LogFiles({})
 
 
 class ProgramRunner:
@@ -87,8 +87,8 @@ class ProgramRunner:
             if request.outputs:
                 context.files.note_old(request.outputs, workdir)
             elif not directory:
-                before = set(visible_files(workdir))
-                return _flag_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, before)
+                inputs = set(visible_files(workdir))
+                return _flag_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, inputs)
             report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
@@ -139,7 +139,7 @@ class ProgramRunner:
         launch: Launch,
         directory: Path | str,
         variables: Mapping[str, str] = MappingProxyType({}),
-        logs: LogFiles = _NO_FILES,
+        logs: LogFiles = _NO_LOG_FILES,
     ) -> EndReport:
         """Run a program to completion and kill its leftover processes. The result is the tail of its stdout.
 
@@ -177,18 +177,20 @@ class ProgramRunner:
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
-                usage = usage_monitor(limits, request.memory_bytes, children.others, lambda: children.cpu_ms)
-                violation = self._wait_for(child.pid, usage, logs)
+                usage = usage_monitor(
+                    limits, request.memory_bytes, children.task_roots, lambda: children.cpu_ms
+                )
+                violation = self._wait_for_exit(child.pid, usage, logs)
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers
-                    children.kill_others()
+                    children.kill_task_processes()
                 is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
-                wait_ms = _INTERRUPTED_WAIT_MS if is_interrupted else request.leftover_wait_ms
+                wait_ms = _INTERRUPT_GRACE_MS if is_interrupted else request.leftover_wait_ms
                 if self._link.stopped:  # a shell exits immediately, but its child may be checkpointing
                     wait_ms += request.grace_ms
                 violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
             finally:
-                killed = children.kill_others()  # closing the pipe first would kill them unreported
+                killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
         reason = violation or describe_status(status, limits)
         peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
         report = EndReport(
@@ -213,29 +215,29 @@ class ProgramRunner:
 
         Return None if they match the slot's, so that ``subprocess`` can avoid copying the slot's address space.
         """
-        submitted = None if launch.runtime is None else launch.runtime.limits
-        if submitted is not self._submitter_limits:  # consecutive programs usually share a submitter
+        submitter_limits = None if launch.runtime is None else launch.runtime.limits
+        if submitter_limits is not self._submitter_limits:  # consecutive programs usually share a submitter
             limits = launch.limits().items()
             self._limits = {rlimit: pair for rlimit, pair in limits if pair != resource.getrlimit(rlimit)}
-            self._submitter_limits = submitted
+            self._submitter_limits = submitter_limits
         rlimits = dict(self._limits)
         if file_bytes := launch.request.limits.file_bytes:
             soft, hard = rlimits.get(resource.RLIMIT_FSIZE) or resource.getrlimit(resource.RLIMIT_FSIZE)
             rlimits[resource.RLIMIT_FSIZE] = (min_rlimit(file_bytes, soft), hard)
         return partial(set_limits, rlimits) if rlimits else None
 
-    def _wait_for(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
+    def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> str:
         """Wait for a program to exit, forwarding signals. Return the error message if it exceeded a limit."""
         violation = ""
         self._forward_signals(pid)  # a stop request may have arrived with the attempt
         while not self._children.has_exited(pid):
-            if usage is not None and (violation := violation or usage.exceeded()):
+            if usage is not None and (violation := violation or usage.check_limits()):
                 # Repeat on every iteration, because the processes may still be forking.
                 self._signal_all(signal.SIGKILL)
             if logs.descriptors:
                 self._receive(0 if logs.copy() else COPY_INTERVAL_MS)
             else:
-                self._receive(None if usage is None else USAGE_CHECK_MS)
+                self._receive(None if usage is None else USAGE_POLL_MS)
             self._forward_signals(pid)
         return violation
 
@@ -247,12 +249,12 @@ class ProgramRunner:
                 case, because their output may be incomplete.
         """
         deadline_ms = syscalls.boottime_ms() + wait_ms
-        while self._children.has_others() and syscalls.boottime_ms() < deadline_ms:
-            self._receive(USAGE_CHECK_MS)
+        while self._children.has_task_processes() and syscalls.boottime_ms() < deadline_ms:
+            self._receive(USAGE_POLL_MS)
             self._children.has_exited(pid)  # reap zombies
-            if self._link.take_stop() or self._link.take_signals():
+            if self._link.consume_stop() or self._link.consume_signals():
                 return "interrupted after the program had ended"
-            if usage is not None and (violation := usage.exceeded()):
+            if usage is not None and (violation := usage.check_limits()):
                 return violation
         return ""
 
@@ -264,15 +266,15 @@ class ProgramRunner:
 
     def _forward_signals(self, pid: int) -> None:
         """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
-        for signum in self._link.take_signals():
+        for signum in self._link.consume_signals():
             syscalls.send_signal((-pid,), signal.Signals(signum))
-        if self._link.take_stop():
+        if self._link.consume_stop():
             self._signal_all(signal.SIGTERM)
             self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
 
     def _signal_all(self, signum: signal.Signals) -> None:
         table = syscalls.process_table()
-        roots = self._children.others(table)
+        roots = self._children.task_roots(table)
         syscalls.send_signal(roots | syscalls.descendants(roots, table), signum)
 
 
@@ -284,9 +286,9 @@ class BuildFailed(Exception):
         self.report = report
 
 
-def _flag_new_files(report: EndReport, workdir: Path, before: set[str]) -> EndReport:
+def _flag_new_files(report: EndReport, workdir: Path, inputs: set[str]) -> EndReport:
     """Record in the report whether the program created files that will be lost with its temporary directory."""
-    if report.outcome == "succeeded" and not before.issuperset(visible_files(workdir)):
+    if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
         report.measured = replace(report.measured, files_deleted=True)
     return report
 

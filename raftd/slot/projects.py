@@ -5,7 +5,7 @@ inside the project) are therefore not installed: each task imports them from its
 
 Environments live in ``<data>/environments``, keyed by a digest of the project's dependency manifests:
 
-- ``DIGEST``: the virtualenv. The file ``complete`` marks a finished build, and ``local`` lists the local packages.
+- ``DIGEST``: the virtualenv. The file ``marker`` marks a finished build, and ``roots`` lists the local packages.
 - ``DIGEST.lock``: a shared lock, held while a task uses the environment.
 - ``DIGEST.build``: an exclusive lock, held during the build.
 
@@ -66,7 +66,7 @@ if __name__ == "__main__":
     sys.exit(main())
 """
 
-Run = Callable[[Sequence[str], dict[str, str]], None]
+Runner = Callable[[Sequence[str], dict[str, str]], None]
 """Runs a command with extra environment variables, and raises if it fails."""
 
 
@@ -82,7 +82,7 @@ def find_uv(path: str) -> str | None:
 
 
 @contextmanager
-def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[str, str]]:
+def environment(cache: Path, project: Path, uv: str, run: Runner) -> Iterator[dict[str, str]]:
     """Yield the variables that activate a project's virtualenv.
 
     On a cache miss, one task builds the environment while the others that need it wait.
@@ -93,26 +93,26 @@ def environment(cache: Path, project: Path, uv: str, run: Run) -> Iterator[dict[
         uv: the uv executable.
         run: runs uv. If it raises, the next task rebuilds the environment.
     """
-    digest = _digest(project)
-    directory, complete = cache / digest, cache / digest / "complete"
+    digest = _cache_key(project)
+    directory, marker = cache / digest, cache / digest / "complete"
     cache.mkdir(exist_ok=True)
     with open(f"{directory}.lock", "w") as lock:
         # Held until the task finishes, to prevent eviction.
         fcntl.flock(lock, fcntl.LOCK_SH)
         with open(f"{directory}.build", "w") as build_lock:
             fcntl.flock(build_lock, fcntl.LOCK_EX)
-            if not complete.exists():
+            if not marker.exists():
                 remove_tree(directory)
                 _build(directory, project, uv, run)
-                complete.touch()
-        os.utime(complete)
+                marker.touch()
+        os.utime(marker)
         _evict_lru(cache)
-        local = json.loads((directory / "local").read_bytes())
-        path = os.pathsep.join(str(project / package / subdir) for package in local for subdir in ("", "src"))
+        roots = json.loads((directory / "local").read_bytes())
+        path = os.pathsep.join(str(project / package / subdir) for package in roots for subdir in ("", "src"))
         yield {"VIRTUAL_ENV": str(directory), "PYTHONPATH": path}
 
 
-def _inputs(project: Path) -> set[Path]:
+def _build_inputs(project: Path) -> set[Path]:
     """Return the files that determine a project's dependencies: manifests, the files they reference, and wheels."""
     inputs = {
         Path(directory, name)
@@ -132,10 +132,10 @@ def _inputs(project: Path) -> set[Path]:
     return set(filter(os.path.isfile, inputs))
 
 
-def _digest(project: Path) -> str:
+def _cache_key(project: Path) -> str:
     """Return the cache key, which covers all build inputs."""
     digest = hashlib.sha256(os.fsencode(f"{sys.version} {_SDK_DIR}"))
-    for file in sorted(_inputs(project)):
+    for file in sorted(_build_inputs(project)):
         digest.update(os.fsencode(f"\0{str(file).removeprefix(str(project))}\0"))
         with file.open("rb") as content:
             digest.update(hashlib.file_digest(content, "sha256").digest())
@@ -153,22 +153,22 @@ def _select_python(project: Path) -> dict[str, str]:
     return env
 
 
-def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
+def _build(directory: Path, project: Path, uv: str, run: Runner) -> None:
     """Install the project's dependencies, and launchers for its local packages' scripts."""
     needs_sdk = any(
-        _SDK_REQUIREMENT.search(file.read_bytes()) for file in _inputs(project) if file.suffix != ".whl"
+        _SDK_REQUIREMENT.search(file.read_bytes()) for file in _build_inputs(project) if file.suffix != ".whl"
     )
     if (project / "uv.lock").exists():
-        local = _install_locked(directory, project, uv, run)
+        roots = _install_locked(directory, project, uv, run)
     else:
-        local = _install_requirements(directory, project, uv, run, needs_sdk)
-    local = list(dict.fromkeys([".", *local]))
-    (directory / "local").write_text(json.dumps(local))
+        roots = _install_requirements(directory, project, uv, run, needs_sdk)
+    roots = list(dict.fromkeys([".", *roots]))
+    (directory / "local").write_text(json.dumps(roots))
     for packages in directory.glob("lib/*/site-packages") if needs_sdk else ():
         for name in ("raftd", "raftctl"):
             (packages / name).symlink_to(_SDK_DIR / name)
     python = shlex.quote(str(directory / "bin" / "python"))
-    for package in reversed(local):  # the root project wins name conflicts
+    for package in reversed(roots):  # the root project wins name conflicts
         metadata = _read_toml(project, f"{package}/pyproject.toml").get("project", {})
         for name, function in (metadata.get("gui-scripts", {}) | metadata.get("scripts", {})).items():
             launcher = directory / "bin" / os.path.basename(name)
@@ -177,21 +177,21 @@ def _build(directory: Path, project: Path, uv: str, run: Run) -> None:
             launcher.chmod(0o755)
 
 
-def _install_locked(directory: Path, project: Path, uv: str, run: Run) -> list[str]:
+def _install_locked(directory: Path, project: Path, uv: str, run: Runner) -> list[str]:
     """Install from ``uv.lock``, skipping local packages. Return their paths."""
-    local = {
+    roots = {
         package["name"]: relative
         for package in _read_toml(project, "uv.lock").get("package", ())
         for kind, path in package.get("source", {}).items()
         if kind in ("editable", "directory", "virtual") and (relative := _local_path(project, path))
     }
-    exclusions = (f"--no-install-package={name}" for name in (_SDK, *local))
+    exclusions = (f"--no-install-package={name}" for name in (_SDK, *roots))
     sync = ("sync", "--quiet", "--frozen", "--no-dev", "--no-install-project", *exclusions)
     run((uv, *sync), _UV_ENV | {"UV_PROJECT_ENVIRONMENT": str(directory)} | _select_python(project))
-    return list(local.values())
+    return list(roots.values())
 
 
-def _install_requirements(directory: Path, project: Path, uv: str, run: Run, needs_sdk: bool) -> list[str]:
+def _install_requirements(directory: Path, project: Path, uv: str, run: Runner, needs_sdk: bool) -> list[str]:
     """Install from ``requirements.txt``, excluding local packages. Return their paths."""
     run((uv, "venv", "--quiet", str(directory)), _UV_ENV | _select_python(project))
     options, args = ("--quiet", "--python", str(directory)), ["-r", "requirements.txt"]
@@ -203,14 +203,14 @@ def _install_requirements(directory: Path, project: Path, uv: str, run: Run, nee
         args += ["--override", override.as_uri(), *(requires(_SDK) or ())]  # uv splits paths at spaces
     run((uv, "pip", "install", *options, *args), _UV_ENV)
     # Only uv can resolve local packages and their dependencies, so uninstall them afterwards (PEP 610).
-    local = {
+    roots = {
         origin.parent.name.partition("-")[0]: relative
         for origin in sorted(directory.glob("lib/*/site-packages/*/direct_url.json"))
         if (relative := _local_path(project, unquote(urlsplit(json.loads(origin.read_bytes())["url"]).path)))
     }
-    if local:
-        run((uv, "pip", "uninstall", *options, *local), _UV_ENV)
-    return list(local.values())
+    if roots:
+        run((uv, "pip", "uninstall", *options, *roots), _UV_ENV)
+    return list(roots.values())
 
 
 def _local_path(project: Path, path: str) -> str:
@@ -228,18 +228,18 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
 
 def _evict_lru(cache: Path) -> None:
     """Evict the least recently used environments, skipping any that are in use."""
-    for complete in sorted(cache.glob("*/complete"), key=_used_at, reverse=True)[MAX_ENVIRONMENTS:]:
-        with open(f"{complete.parent}.lock", "w") as lock:
+    for marker in sorted(cache.glob("*/complete"), key=_last_used_time, reverse=True)[MAX_ENVIRONMENTS:]:
+        with open(f"{marker.parent}.lock", "w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 continue
-            complete.unlink(missing_ok=True)  # first, so that no task uses a partial environment
-            remove_tree(complete.parent)
+            marker.unlink(missing_ok=True)  # first, so that no task uses a partial environment
+            remove_tree(marker.parent)
 
 
-def _used_at(complete: Path) -> float:
+def _last_used_time(marker: Path) -> float:
     try:
-        return complete.stat().st_mtime
+        return marker.stat().st_mtime
     except FileNotFoundError:  # evicted concurrently by another slot
         return 0.0

@@ -29,10 +29,10 @@ from raftd.slot.syscalls import descendants, is_alive, parse_stat, read_stats
 _TICK_MS = 1000 // os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
-USAGE_CHECK_MS = 200
+USAGE_POLL_MS = 200
 """The polling interval for attempts that have a limit."""
 
-_LIMIT_SHARE, _PEAK_SHARE = 0.2, 0.01
+_LIMIT_CPU_BUDGET, _PEAK_CPU_BUDGET = 0.2, 0.01
 """The CPU budgets, as fractions of a core, for enforcing a memory limit and for sampling the peak below it.
 
 Counting a process's pages costs about 30 ms per GiB.
@@ -132,15 +132,15 @@ def describe_status(status: int | None, limits: ResourceLimits = NO_LIMITS) -> s
     code = os.waitstatus_to_exitcode(status)
     if not code:
         return ""
-    text = f"exit status {code}"
+    description = f"exit status {code}"
     if code < 0:
         try:
             name = f" ({signal.Signals(-code).name})"
         except ValueError:
             name = ""
-        text = f"killed by signal {-code}{name}"
+        description = f"killed by signal {-code}{name}"
     violation = limits.error_for_status(status)
-    return f"{text}: {violation}" if violation else text
+    return f"{description}: {violation}" if violation else description
 
 
 def is_sigkill(status: int | None) -> bool:
@@ -169,19 +169,19 @@ class ProcessLimits:
     def __init__(self, limits: ResourceLimits, on_cpu: Callable[[int, FrameType | None], None]) -> None:
         self._limits = limits
         self._on_cpu = on_cpu
-        self._saved: dict[int, tuple[int, int]] = {}
+        self._saved_rlimits: dict[int, tuple[int, int]] = {}
 
     def apply(self) -> None:
         """Lower the rlimits and arm the CPU timer."""
         limits = self._limits
         if limits.file_bytes:
-            self._lower(resource.RLIMIT_FSIZE, limits.file_bytes)
+            self._lower_rlimit(resource.RLIMIT_FSIZE, limits.file_bytes)
         if limits.cpu_ms:
-            used = resource.getrusage(resource.RUSAGE_SELF)
-            end_s = used.ru_utime + used.ru_stime + limits.cpu_ms / 1000
+            usage = resource.getrusage(resource.RUSAGE_SELF)
+            cpu_limit_s = usage.ru_utime + usage.ru_stime + limits.cpu_ms / 1000
             # The timer interrupts the task right at the limit. RLIMIT_CPU, with its one-second resolution, is the
             # backstop for tasks that are stuck in native code or swallow the exception.
-            self._lower(resource.RLIMIT_CPU, math.ceil(end_s) + CPU_GRACE_S)
+            self._lower_rlimit(resource.RLIMIT_CPU, math.ceil(cpu_limit_s) + CPU_GRACE_S)
             signal.signal(signal.SIGPROF, self._on_cpu)
             signal.setitimer(signal.ITIMER_PROF, limits.cpu_ms / 1000)
 
@@ -190,29 +190,29 @@ class ProcessLimits:
         if self._limits.cpu_ms:
             signal.setitimer(signal.ITIMER_PROF, 0)
             signal.signal(signal.SIGPROF, signal.SIG_IGN)
-        for rlimit in list(self._saved):
-            self._restore(rlimit)
+        for rlimit in list(self._saved_rlimits):
+            self._restore_rlimit(rlimit)
 
     @contextmanager
     def without_file_limit(self) -> Iterator[None]:
         """Suspend the file size limit for our own writes."""
-        saved = self._saved.get(resource.RLIMIT_FSIZE)
+        saved = self._saved_rlimits.get(resource.RLIMIT_FSIZE)
         if saved is None:
             yield
             return
-        self._restore(resource.RLIMIT_FSIZE)
+        self._restore_rlimit(resource.RLIMIT_FSIZE)
         try:
             yield
         finally:
-            self._lower(resource.RLIMIT_FSIZE, self._limits.file_bytes)
+            self._lower_rlimit(resource.RLIMIT_FSIZE, self._limits.file_bytes)
 
-    def _lower(self, rlimit: int, soft: int) -> None:
-        old_soft, hard = self._saved[rlimit] = resource.getrlimit(rlimit)
+    def _lower_rlimit(self, rlimit: int, soft: int) -> None:
+        old_soft, hard = self._saved_rlimits[rlimit] = resource.getrlimit(rlimit)
         bounds = [bound for bound in (old_soft, hard) if bound != resource.RLIM_INFINITY]
         resource.setrlimit(rlimit, (min([soft, *bounds]), hard))
 
-    def _restore(self, rlimit: int) -> None:
-        resource.setrlimit(rlimit, self._saved.pop(rlimit))
+    def _restore_rlimit(self, rlimit: int) -> None:
+        resource.setrlimit(rlimit, self._saved_rlimits.pop(rlimit))
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,14 +253,14 @@ class UsageMonitor:
         self._find_roots = find_roots
         self._reaped_ms = reaped_ms
         self._cpu_ms = self._reported_ms = 0
-        self._due_s = self._peak_due_s = time.monotonic() + USAGE_CHECK_MS / 1000
+        self._next_check_s = self._next_sample_s = time.monotonic() + USAGE_POLL_MS / 1000
 
-    def exceeded(self) -> str:
+    def check_limits(self) -> str:
         """Return the error message for an exceeded limit, or "" if there is none or no check is due."""
         now_s, limits = time.monotonic(), self._limits
-        if now_s < self._due_s:
+        if now_s < self._next_check_s:
             return ""
-        self._due_s = now_s + USAGE_CHECK_MS / 1000
+        self._next_check_s = now_s + USAGE_POLL_MS / 1000
         table = _read_processes()
         parents = {pid: proc.parent for pid, proc in table.items()}
         roots = self._find_roots(parents) & table.keys()
@@ -278,7 +278,7 @@ class UsageMonitor:
         now_s, cpu_s = time.monotonic(), time.process_time()
         # Total RSS is a cheap upper bound: it counts shared pages once per process.
         may_exceed = sum(proc.memory_bytes for proc in tree.values()) > self._max_bytes
-        if not may_exceed and now_s < self._peak_due_s:
+        if not may_exceed and now_s < self._next_sample_s:
             return 0
         used_bytes = sum(map(_pss_bytes, tree))
         if used_bytes > self._max_bytes:
@@ -286,8 +286,8 @@ class UsageMonitor:
             used_bytes = min(used_bytes, sum(map(_pss_bytes, tree)))
         cost_s = time.process_time() - cpu_s
         if may_exceed:
-            self._due_s = max(self._due_s, now_s + cost_s / _LIMIT_SHARE)
-        self._peak_due_s = now_s + cost_s / _PEAK_SHARE
+            self._next_check_s = max(self._next_check_s, now_s + cost_s / _LIMIT_CPU_BUDGET)
+        self._next_sample_s = now_s + cost_s / _PEAK_CPU_BUDGET
         self.peak_bytes = max(self.peak_bytes, used_bytes)
         return used_bytes
 
@@ -298,13 +298,13 @@ class UsageMonitor:
             ``(result of exceeded(), (peak_bytes, cpu_ms))``.
         """
         with suppress(OSError, KeyError):  # the interpreter died, or a sandbox hides these files
-            self._cpu_ms = max(self._cpu_ms, _parse(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
+            self._cpu_ms = max(self._cpu_ms, _parse_process(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)
             sizes = _read_sizes(pid, "status")
             self.peak_bytes = max(self.peak_bytes, sizes[b"VmHWM"] - sizes[b"RssFile"])
             if sizes[b"VmRSS"] - sizes[b"RssFile"] > self._max_bytes:
-                self._due_s = 0
+                self._next_check_s = 0
             Path(f"/proc/{pid}/clear_refs").write_bytes(b"5")  # resets the peak, VmHWM (proc(5))
-        violation = self.exceeded() if not self._due_s else ""
+        violation = self.check_limits() if not self._next_check_s else ""
         usage = self.peak_bytes, max(0, self._cpu_ms - self._reported_ms)
         self.peak_bytes, self._reported_ms = 0, self._cpu_ms
         return violation, usage
@@ -357,10 +357,10 @@ def _is_sleeping(pid: int) -> bool:
 
 
 def _read_processes() -> dict[int, _Process]:
-    return {pid: _parse(stat) for pid, stat in read_stats().items()}
+    return {pid: _parse_process(stat) for pid, stat in read_stats().items()}
 
 
-def _parse(stat: bytes) -> _Process:
+def _parse_process(stat: bytes) -> _Process:
     fields = parse_stat(stat)
     ticks = sum(int(field) for field in fields[11:15])
     return _Process(int(fields[1]), is_alive(fields), ticks * _TICK_MS, int(fields[21]) * _PAGE_BYTES)

@@ -28,26 +28,26 @@ class SharedMemoryTracker:
     def __init__(self, tmp_dir: Path) -> None:
         self._tmp_dir = tmp_dir
         self._markers: dict[Path, str] = {}  # marker -> a path that resolves to its file while in use
-        real_shm_open, add = _posixshmem.shm_open, self._add
+        real_shm_open, add_marker = _posixshmem.shm_open, self._add_marker
 
         def shm_open(path: str, flags: int, mode: int = 0o777) -> int:
             if tracker := sys.modules.get("multiprocessing.resource_tracker"):
                 tracker._resource_tracker._send = partial(_send_to_tracker, tracker._resource_tracker)
             fd: int = real_shm_open(path, flags, mode)
             if flags & os.O_EXCL:
-                add(path.lstrip("/"), f"/proc/self/fd/{fd}")
+                add_marker(path.lstrip("/"), f"/proc/self/fd/{fd}")
             return fd
 
         class SemLock(_multiprocessing.SemLock):  # type: ignore[misc]  # untyped base class
             def __init__(self, *_: object, **__: object) -> None:
                 if self.name:  # unnamed semaphores have no file
                     name = f"sem.{self.name.lstrip('/')}"
-                    add(name, _SHM + name)
+                    add_marker(name, _SHM + name)
 
         _posixshmem.shm_open, _multiprocessing.SemLock = shm_open, SemLock
 
-    def _add(self, name: str, path: str) -> None:
-        marker = self._tmp_dir / f"{_identify(path)}.{name}.shm"
+    def _add_marker(self, name: str, path: str) -> None:
+        marker = self._tmp_dir / f"{_file_id(path)}.{name}.shm"
         with suppress(OSError):  # disk full: risk a leak rather than fail the task
             marker.touch()
             self._markers[marker] = path
@@ -55,7 +55,7 @@ class SharedMemoryTracker:
     def untrack_closed(self) -> None:
         """Drop the markers of files that this process has closed, since a call may have returned their names."""
         for marker, path in list(self._markers.items()):
-            if not marker.name.startswith(f"{_identify(path)}."):
+            if not marker.name.startswith(f"{_file_id(path)}."):
                 del self._markers[marker]
                 marker.unlink(missing_ok=True)
 
@@ -69,7 +69,7 @@ def _send_to_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
         type(tracker)._send(tracker, command, name, kind)
 
 
-def _identify(path: str) -> str:
+def _file_id(path: str) -> str:
     """Return a file id that is unique across reboots, or "" if the file is missing."""
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}-{os.stat(path).st_ino}"
@@ -80,11 +80,11 @@ def _identify(path: str) -> str:
 def remove_leaked(tmp_dirs: Iterable[Path]) -> None:
     """Remove the marked files that no process has mapped. The interpreters' process trees must be gone."""
     markers = [marker.stem.partition(".") for tmp_dir in tmp_dirs for marker in tmp_dir.glob("*.shm")]
-    leaked = {_SHM + name for identity, _, name in markers if identity and identity == _identify(_SHM + name)}
+    leaked = {_SHM + name for identity, _, name in markers if identity and identity == _file_id(_SHM + name)}
     for process in Path("/proc").glob("[0-9]*") if leaked else ():
         with suppress(OSError):  # the process exited or belongs to another user
-            text = os.fsdecode((process / "maps").read_bytes())
-            leaked = {path for path in leaked if f" {path}\n" not in text}
+            mappings = os.fsdecode((process / "maps").read_bytes())
+            leaked = {path for path in leaked if f" {path}\n" not in mappings}
     for path in leaked:
         with suppress(OSError):  # removed concurrently
             os.unlink(path)

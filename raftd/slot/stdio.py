@@ -26,15 +26,15 @@ class ReservedFd:
 
     def __init__(self, fd: int) -> None:
         self.fd = syscalls.move_to_high_fd(fd)
-        self.file = _identify_file(self.fd)
+        self.file_id = _file_id(self.fd)
 
     @property
     def intact(self) -> bool:
         """Whether the descriptor is open and still refers to the same file."""
-        return _identify_file(self.fd) == self.file
+        return _file_id(self.fd) == self.file_id
 
 
-_stdio: dict[int, ReservedFd] = {}
+_backups: dict[int, ReservedFd] = {}
 """Backups of descriptors 0, 1 and 2, for ``restore_descriptor``."""
 
 _placeholders: dict[int, object] = {}
@@ -47,19 +47,19 @@ def set_up_stdio() -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True, errors="backslashreplace")
     for fd in (0, 1, 2):
-        _stdio[fd] = ReservedFd(os.dup(fd))
+        _backups[fd] = ReservedFd(os.dup(fd))
     faulthandler.enable()
 
 
 @contextmanager
-def use_new_pipes() -> Iterator[list[int]]:
+def redirect_to_pipes() -> Iterator[list[int]]:
     """Redirect stdout, stderr and their backups to new pipes. Yield the read ends and close them on exit."""
     readers = []
     for fd in (1, 2):
         reader, writer = os.pipe()
         readers.append(reader)
-        os.close(_stdio[fd].fd)
-        _stdio[fd] = ReservedFd(writer)
+        os.close(_backups[fd].fd)
+        _backups[fd] = ReservedFd(writer)
         restore_descriptor(fd)
     yield readers
     for reader in readers:
@@ -77,20 +77,20 @@ def open_placeholders(*fds: int) -> None:
     for fd in fds:
         if fd != null:
             os.dup2(null, fd, inheritable=False)
-        _placeholders[fd] = _identify_file(fd)
+        _placeholders[fd] = _file_id(fd)
     if null not in fds:
         os.close(null)
 
 
 def task_fds() -> set[int]:
     """Return the descriptors needed to run tasks: the standard streams, their backups and the placeholders."""
-    return {0, 1, 2, *_placeholders, *(copy.fd for copy in _stdio.values())}
+    return {0, 1, 2, *_placeholders, *(backup.fd for backup in _backups.values())}
 
 
 def restore_descriptor(fd: int) -> None:
     """Restore a standard descriptor from its backup, or from /dev/null if a task closed the backup too."""
     try:
-        os.dup2(_stdio[fd].fd, fd)
+        os.dup2(_backups[fd].fd, fd)
         os.set_blocking(fd, True)  # Node.js, for example, leaves pipes non-blocking
         return
     except OSError:
@@ -107,11 +107,11 @@ def are_descriptors_intact() -> bool:
     Only one low and one high descriptor are sampled, which takes 2 us. That usually suffices, because tasks tend to
     close whole ranges, as in ``os.closerange(3, 1024)``. ``restore_stdio`` has already handled descriptors 0 to 2.
     """
-    low = max(_placeholders, default=-1)
-    return _stdio[2].intact and _identify_file(low) == _placeholders.get(low)
+    low_fd = max(_placeholders, default=-1)
+    return _backups[2].intact and _file_id(low_fd) == _placeholders.get(low_fd)
 
 
-def _identify_file(fd: int) -> tuple[int, int] | None:
+def _file_id(fd: int) -> tuple[int, int] | None:
     try:
         status = os.fstat(fd)
     except OSError:

@@ -52,17 +52,17 @@ _HIGH_FD_COUNT = 100
 _ARG_START_FIELD = 45
 """The index of ``arg_start``, the command line's address, in the result of ``parse_stat``. ``arg_end`` follows it."""
 
-_WITH_SUSPEND: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_BOOTTIME_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """The clock that advances during system suspend: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
-_WITHOUT_SUSPEND: int = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+_UPTIME_CLOCK: int = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 """The clock that pauses during system suspend: CLOCK_MONOTONIC on Linux, CLOCK_UPTIME_RAW on macOS."""
 
 
 class _Clock:
     """The process-wide clock selection."""
 
-    number = _WITH_SUSPEND
+    clock_id = _BOOTTIME_CLOCK
 
 
 def boottime_ms() -> int:
@@ -70,7 +70,7 @@ def boottime_ms() -> int:
 
     It includes system suspend, during which this node's tasks may have been reassigned. See ``exclude_suspend``.
     """
-    return time.clock_gettime_ns(_Clock.number) // 1_000_000
+    return time.clock_gettime_ns(_Clock.clock_id) // 1_000_000
 
 
 def exclude_suspend() -> None:
@@ -78,12 +78,12 @@ def exclude_suspend() -> None:
 
     Otherwise every running task would restart when a laptop wakes up.
     """
-    _Clock.number = _WITHOUT_SUSPEND
+    _Clock.clock_id = _UPTIME_CLOCK
 
 
 def includes_suspend() -> bool:
     """Return whether ``boottime_ms`` advances during system suspend."""
-    return _Clock.number == _WITH_SUSPEND
+    return _Clock.clock_id == _BOOTTIME_CLOCK
 
 
 def die_with_parent(signum: signal.Signals) -> None:
@@ -164,7 +164,7 @@ def count_slots() -> int:
     return sum(comm in stat for stat in read_stats().values())
 
 
-def kill_group_on_hangup(pipe: int, group: int) -> None:
+def kill_group_on_hangup(pipe: int, pgid: int) -> None:
     """Have the kernel kill a process group when a pipe's last write end is closed (Linux only).
 
     This works even if the writer is killed. At least one process in the group must keep the read end open.
@@ -175,7 +175,7 @@ def kill_group_on_hangup(pipe: int, group: int) -> None:
     """
     if LINUX:
         fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(pipe, fcntl.F_SETOWN, -group)
+        fcntl.fcntl(pipe, fcntl.F_SETOWN, -pgid)
         fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
 
 
@@ -231,7 +231,7 @@ def count_oom_kills() -> int:
     return int(rest.split(None, 1)[0]) if key else 0
 
 
-def available_memory() -> float:
+def available_memory_fraction() -> float:
     """Return the fraction of system memory that is available, or 1 if unknown."""
     try:
         with open("/proc/meminfo", "rb") as file:
@@ -377,7 +377,7 @@ def children(parent: int, table: Mapping[int, int]) -> set[int]:
     return {pid for pid, ppid in table.items() if ppid == parent}
 
 
-def own_children() -> set[int]:
+def child_pids() -> set[int]:
     """Return the children of this single-threaded process, including zombies.
 
     This is much faster than scanning the process table.
@@ -458,15 +458,15 @@ def find_marked(mark: int) -> set[int]:
     return {pid for pid in process_table() if _has_mark(pid, mark)}
 
 
-def kill_marked(mark: int, spared: Iterable[int]) -> set[int]:
-    """Send SIGKILL to all processes with this mark, except those in ``spared``.
+def kill_marked(mark: int, exclude: Iterable[int]) -> set[int]:
+    """Send SIGKILL to all processes with this mark, except those in ``exclude``.
 
     This is safe against pid reuse, because the mark is rechecked after ``pidfd_open``.
 
     Returns:
         The matching pids, excluding those for which permission was denied.
     """
-    pids = find_marked(mark).difference(spared)
+    pids = find_marked(mark).difference(exclude)
     return pids - {pid for pid in pids if not _kill_if_marked(pid, mark)}
 
 

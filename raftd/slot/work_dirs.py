@@ -19,9 +19,9 @@ from pathlib import Path
 from raftd.slot import shared_memory
 
 
-def make_run_dir(work: Path, supervisor_pid: int, serial: int) -> Path:
+def make_run_dir(work_dir: Path, supervisor_pid: int, serial: int) -> Path:
     """Create a slot's directory. The name has a random suffix because containers reuse pids."""
-    run_dir = work / f"{supervisor_pid}-{serial}-{os.urandom(4).hex()}"
+    run_dir = work_dir / f"{supervisor_pid}-{serial}-{os.urandom(4).hex()}"
     run_dir.mkdir(0o700, parents=True)
     return run_dir
 
@@ -99,17 +99,17 @@ class WorkDir:
     Args:
         parent: where working directories are created.
         existing: a directory for the first attempt, or None to create one.
-        keep: whether later attempts also use ``existing``, including any changes made to it.
+        keep: whether later attempts also use ``initial_dir``, including any changes made to it.
     """
 
-    def __init__(self, parent: Path, existing: Path | None = None, *, keep: bool = False) -> None:
+    def __init__(self, parent: Path, initial_dir: Path | None = None, *, keep: bool = False) -> None:
         self._parent = parent
         self._keep = keep
-        self._path = existing
+        self._path = initial_dir
         self._fingerprint: tuple[int, ...] = ()
-        self._used = existing is not None
+        self._used = initial_dir is not None
 
-    def use(self, name: str) -> Path:
+    def get_or_create(self, name: str) -> Path:
         """Return the directory, creating it as ``name`` on first use."""
         if self._path is None:
             path = self._parent / name

@@ -40,7 +40,7 @@ PROGRESS_INTERVAL_S = 0.5
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 """For example 3.11. Pickled functions are portable only within a minor version."""
 
-_OWN_MODULE = re.compile(r"'raft(d|ctl)\.")
+_INTERNAL_MODULE = re.compile(r"'raft(d|ctl)\.")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
 
 RENDER_STALL_TIMEOUT_MS = 5 * 60 * 1000
@@ -235,13 +235,13 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         if (
             function is None
             and isinstance(error, ImportError | AttributeError)
-            and _OWN_MODULE.search(str(error))
+            and _INTERNAL_MODULE.search(str(error))
         ):
             # The pickle refers to a name from a newer raftd or raftctl.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
-        pickled, text = describe_exception(error)
+        pickled, traceback_text = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
-        size = len(text.encode(errors="replace"))
+        size = len(traceback_text.encode(errors="replace"))
         raise TaskFailed(
             reason, pickled, traceback_bytes=size, missing_module=missing_module(error)
         ) from error
@@ -251,13 +251,13 @@ def describe_exception(error: BaseException, hint: str = "") -> tuple[bytes, str
     """Print a failed call's traceback. Return the pickled exception, including `hint`, and the traceback text."""
     # Start the traceback at the submitted function.
     trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
-    text = "".join(traceback.format_exception(type(error), error, trace))
-    pickled = call_warnings.add_to(_pickle_error(error, text + hint))
-    _write_stderr(text)  # last, so that the node can separate it from the function's output
-    return pickled, text
+    traceback_text = "".join(traceback.format_exception(type(error), error, trace))
+    pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
+    _write_stderr(traceback_text)  # last, so that the node can separate it from the function's output
+    return pickled, traceback_text
 
 
-def _pickle_error(error: BaseException, text: str) -> bytes:
+def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
     from raftd.tasks.main_program import add_advice, load
     from raftd.tasks.pickles import dump_result
 
@@ -266,13 +266,13 @@ def _pickle_error(error: BaseException, text: str) -> bytes:
         vars(error).setdefault("__notes__", []).append(f"the call ran on the node {node}")
     name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
     try:
-        data = dump_result((error, text))
+        data = dump_result((error, traceback_text))
         # Some exceptions can be pickled but not unpickled.
         if isinstance(load(data)[0], BaseException):
             return data
     except Exception as cause:  # custom pickling code can raise anything
         _write_stderr(f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n")
-    return dump_result((RemoteError(name, str(error)), text))
+    return dump_result((RemoteError(name, str(error)), traceback_text))
 
 
 def _write_stderr(text: str) -> None:

@@ -22,7 +22,7 @@ _Record: TypeAlias = tuple[str, tuple[tuple[str, str], ...], str, int]
 """(message, the category's MRO as (module, name) pairs, filename, line number)."""
 
 _ONCE = "raftctl.once"  # pseudo-module for `warn_once`, which uses the subject as the filename
-_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
+_issued_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
 
 _pending: dict[_Record, str] = {}  # warning -> originating module
 _issued: dict[_Record, tuple[object, list[Any]]] = {}  # warning -> (filter list when issued, its copy)
@@ -36,8 +36,8 @@ def collect() -> None:
     def capture(
         message: Any, category: type[Warning], filename: str, lineno: int, *args: Any, **kwargs: Any
     ) -> None:
-        names = tuple((cls.__module__, cls.__name__) for cls in category.__mro__)
-        record = str(message), names, filename, lineno
+        mro = tuple((cls.__module__, cls.__name__) for cls in category.__mro__)
+        record = str(message), mro, filename, lineno
         if len(_pending) < MAX_WARNINGS:
             stack = {
                 frame.f_code.co_filename: frame.f_globals
@@ -77,21 +77,21 @@ def issue(result: bytes) -> None:
         return
     for record, module in pickle.loads(memoryview(result)[len(MARK) + 4 :]).items():
         # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
-        filters, copy = _issued.get(record, (None, []))
-        text, names, filename, lineno = record
-        if filename not in _subjects and (filters is not warnings.filters or copy != filters):
-            category = _resolve_category(names)
+        filters, snapshot = _issued.get(record, (None, []))
+        text, mro, filename, lineno = record
+        if filename not in _issued_subjects and (filters is not warnings.filters or snapshot != filters):
+            category = _resolve_category(mro)
             # Bypass ``__init__``, whose signature is unknown.
             warnings.warn_explicit(category.__new__(category, text), category, filename, lineno, module)
             _issued[record] = warnings.filters, list(warnings.filters)
             if module == _ONCE:
-                _subjects.add(filename)
+                _issued_subjects.add(filename)
 
 
-def _resolve_category(names: tuple[tuple[str, str], ...]) -> type[Warning]:
+def _resolve_category(mro: tuple[tuple[str, str], ...]) -> type[Warning]:
     """Look up a category. If it is not loaded or overrides ``__str__``, synthesize one with the same name and bases."""
-    classes = [getattr(sys.modules.get(module), name, None) for module, name in names] + [Warning]
+    classes = [getattr(sys.modules.get(module), name, None) for module, name in mro] + [Warning]
     bases = tuple(dict.fromkeys(cls for cls in classes if isinstance(cls, type) and issubclass(cls, Warning)))
-    if bases[0].__name__ == names[0][1] and bases[0].__str__ is Warning.__str__:
+    if bases[0].__name__ == mro[0][1] and bases[0].__str__ is Warning.__str__:
         return bases[0]
-    return type(names[0][1], bases, {"__str__": Warning.__str__})
+    return type(mro[0][1], bases, {"__str__": Warning.__str__})

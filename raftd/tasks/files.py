@@ -210,12 +210,12 @@ def _walk(
                 continue
             if not entry.is_file(follow_symlinks=False) and os.path.isdir(path):
                 if entry.is_symlink():
-                    links.add((_identity(directory), entry.name))
+                    links.add((_file_id(directory), entry.name))
                     link_visits += 1
-                if (identity := _identity(path)) in ancestors:
+                if (file_id := _file_id(path)) in ancestors:
                     cycles.append(entry_name)
                     continue
-                lineage = _ancestry(path) if entry.is_symlink() else {identity}
+                lineage = _ancestry(path) if entry.is_symlink() else {file_id}
                 pending.append((path, f"{entry_name}/", ancestors | lineage))
             entries[entry_name] = path
         if link_visits > _MAX_VISITS_PER_LINK * len(links):
@@ -224,14 +224,14 @@ def _walk(
         yield directory, entries, cycles
 
 
-def _identity(path: Path) -> tuple[int, int]:
+def _file_id(path: Path) -> tuple[int, int]:
     status = path.stat()
     return status.st_dev, status.st_ino
 
 
 def _ancestry(directory: Path) -> set[tuple[int, int]]:
     """Return the identities of a directory and of its accessible real parents."""
-    return {_identity(path) for path in (directory, *directory.resolve().parents) if os.path.exists(path)}
+    return {_file_id(path) for path in (directory, *directory.resolve().parents) if os.path.exists(path)}
 
 
 def expand_pattern(pattern: str, root: Path) -> list[str]:
@@ -270,9 +270,9 @@ def _effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
     return mode
 
 
-def _link_target(name: str, text: str) -> str:
+def _link_target(name: str, target: str) -> str:
     """Resolve a symlink to an archive entry name. Return "" if its target is absolute or contains ``..``."""
-    return "" if os.path.isabs(text) or ".." in text.split("/") else str(Path(name).parent / text)
+    return "" if os.path.isabs(target) or ".." in target.split("/") else str(Path(name).parent / target)
 
 
 def pack(
@@ -402,7 +402,7 @@ class _Extractor:
         elif member.isdir():
             self._masks[member.name] = _blocked_bits(mode)
             if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
-                if not path.is_dir() and (time_ns := _time_ns(member)):
+                if not path.is_dir() and (time_ns := _mtime_ns(member)):
                     self._times_ns[path] = time_ns
                 # An existing directory may belong to another user, so restrict the new files instead of changing it.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
@@ -410,7 +410,7 @@ class _Extractor:
         elif member.isreg() and (source := tar.extractfile(member)):
             if (path := self._resolve(member.name)) and not self._keeps_existing(tar, member, path):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                with source, replacing(path, mode=mode, modified_ns=_time_ns(member)) as file:
+                with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member)) as file:
                     shutil.copyfileobj(source, file, _COPY_BYTES)
             self._selected[member.name] = path is not None
         else:
@@ -430,12 +430,12 @@ class _Extractor:
             ):
                 path.unlink(missing_ok=True)
                 path.symlink_to(link.linkname)
-                self._times_ns[path] = _time_ns(link)
+                self._times_ns[path] = _mtime_ns(link)
         for path, time_ns in self._times_ns.items():
             os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
 
 
-def _time_ns(member: tarfile.TarInfo) -> int:
+def _mtime_ns(member: tarfile.TarInfo) -> int:
     """Return an entry's exact mtime. ``member.mtime`` is a float and loses precision."""
     seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
     return int(f"{seconds}{fraction[:9]:0<9}")
@@ -513,8 +513,8 @@ def _describe_contents(directory: Path) -> str:
     names = sorted(os.listdir(directory))
     if not names:
         return "the directory of the task is empty"
-    more = f" and {len(names) - _MAX_NAMES_IN_ERROR} more" if len(names) > _MAX_NAMES_IN_ERROR else ""
-    return f"the directory of the task contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{more}"
+    suffix = f" and {len(names) - _MAX_NAMES_IN_ERROR} more" if len(names) > _MAX_NAMES_IN_ERROR else ""
+    return f"the directory of the task contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{suffix}"
 
 
 class TaskFiles(Mapping[str, Path]):

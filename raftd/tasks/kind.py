@@ -114,7 +114,7 @@ def task(
     if not _NAME.fullmatch(name):
         raise ValueError(f"kind name {name!r}: use lower-case letters, digits and dashes, at most 63")
 
-    def declare(run: Run) -> TaskKind:
+    def decorator(run: Run) -> TaskKind:
         return TaskKind(
             name,
             run,
@@ -130,4 +130,4 @@ def task(
             install,
         )
 
-    return declare
+    return decorator

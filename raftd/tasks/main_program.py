@@ -35,7 +35,7 @@ from raftd.tasks.surroundings import SETUP, SETUP_FAILED, MainProgram, Setup, en
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""
 
-_variables: dict[str, Any] = vars(MAIN)
+_globals: dict[str, Any] = vars(MAIN)
 _definitions: dict[str, bytes] = {}  # as in `MainProgram`
 _loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
 _stamps: dict[str, str | None] = {}  # the latest stamp received for each name
@@ -61,14 +61,14 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     previous = entered()[1] or MainProgram()
     if program is previous:
         return
-    new = program.definitions
-    for name in _definitions.keys() | new.keys():
+    definitions = program.definitions
+    for name in _definitions.keys() | definitions.keys():
         # The submitter changed or deleted it, and no call has delivered the new value yet.
-        if _definitions.get(name) != new.get(name) and _update_stamp(name, program.stamps.get(name)):
-            _variables.pop(name, None)
+        if _definitions.get(name) != definitions.get(name) and _update_stamp(name, program.stamps.get(name)):
+            _globals.pop(name, None)
             shared.pop(name, None)
     _definitions.clear()
-    _definitions.update(new)
+    _definitions.update(definitions)
     sys.argv = [os.fsdecode(argument) for argument in program.argv]
     sys.dont_write_bytecode = NO_BYTECODE in program.options
     if directory is None and os.access(program.executable, os.X_OK):
@@ -85,7 +85,7 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     for name in program.extensions:
         with suppress(ImportError):  # not installed here; calls that need it will fail anyway
             import_module(name)
-    _variables.pop("__file__", None)
+    _globals.pop("__file__", None)
     MAIN.__spec__ = ModuleSpec(program.module, None) if program.module else None
     if program.file:
         MAIN.__file__ = _find_copy(program.file, directory)
@@ -140,7 +140,7 @@ def _run_setup(setup: Setup) -> None:
     try:
         if setup.source:
             MAIN.__name__ = "__mp_main__"
-            exec(compile(setup.source, _variables["__file__"], "exec", dont_inherit=True), _variables)
+            exec(compile(setup.source, _globals["__file__"], "exec", dont_inherit=True), _globals)
         if setup.initializer:
             function, args, kwargs = load(setup.initializer)
             function(*args, **kwargs)
@@ -237,10 +237,10 @@ def _load_definition(name: str) -> Any:
         value = load(_definitions[name])
     finally:
         _loading.discard(key)
-    return _variables.setdefault(name, shared.setdefault(name, value))
+    return _globals.setdefault(name, shared.setdefault(name, value))
 
 
-_variables["__getattr__"] = _load_definition
+_globals["__getattr__"] = _load_definition
 
 
 def variables(complete: bool) -> dict[str, Any]:
@@ -252,13 +252,13 @@ def variables(complete: bool) -> dict[str, Any]:
     """
     if complete:
         load_if_possible(_definitions)
-    return _variables
+    return _globals
 
 
 def load_if_possible(names: Iterable[str]) -> None:
     """Load definitions that a function may need, ignoring failures such as a module missing on this node."""
     for name in names:
-        if name in _definitions and name not in _variables:
+        if name in _definitions and name not in _globals:
             with suppress(Exception):
                 getattr(MAIN, name)
 
@@ -296,26 +296,26 @@ def _update_stamp(name: str, stamp: str | None) -> bool:
 
 
 def _select_changed(
-    values: Mapping[str, Any], stamps: Mapping[str, str], present: Mapping[str, Any], prefix: str = ""
+    values: Mapping[str, Any], stamps: Mapping[str, str], namespace: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
-    """Return the variables to assign: those that the submitter changed or that are missing from `present`."""
+    """Return the variables to assign: those that the submitter changed or that are missing from `namespace`."""
     return {
         name: value
         for name, value in values.items()
-        if _update_stamp(prefix + name, stamps.get(name)) or name not in present
+        if _update_stamp(prefix + name, stamps.get(name)) or name not in namespace
     }
 
 
 def _set_globals(function: FunctionType, state: Any) -> None:
     """Move the globals from cloudpickle's function state into the function's namespace."""
-    used, state[1]["__globals__"] = state[1]["__globals__"], {}
-    if function.__globals__ is _variables:  # not so for a wrapper from another module's decorator
-        used = _select_changed(used, state[1].pop("_stamps", {}), _variables)
-    function.__globals__.update(used)
+    used_globals, state[1]["__globals__"] = state[1]["__globals__"], {}
+    if function.__globals__ is _globals:  # not so for a wrapper from another module's decorator
+        used_globals = _select_changed(used_globals, state[1].pop("_stamps", {}), _globals)
+    function.__globals__.update(used_globals)
 
 
 @cache
-def sentinel(cls: type, number: int) -> object:
+def sentinel(cls: type, object_id: int) -> object:
     """Return the local counterpart of a submitter's sentinel object, preserving its identity across calls."""
     return object.__new__(cls)
 
@@ -326,7 +326,7 @@ def set_function(function: FunctionType, state: Any) -> None:
     name = state[1]["__name__"]
     if shared.get(name) is not function:
         cloudpickle._function_setstate(function, state)
-        _variables[name] = shared[name] = function
+        _globals[name] = shared[name] = function
         _load_annotations(function)
 
 
@@ -342,7 +342,7 @@ def set_class(cls: type, state: Any) -> None:
     """Restore a top-level ``__main__`` class. Its attributes are stamped and persist like globals."""
     attributes, stamps = state
     set_attributes(cls, (_select_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
-    _variables[cls.__name__] = shared[cls.__name__] = cls
+    _globals[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 
 
@@ -357,7 +357,7 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
     cloudpickle._function_setstate(function, rest)
     for name in names:
         # Load eagerly, because global lookups bypass `__main__.__getattr__`.
-        if name in _definitions and name not in _variables and (name, get_ident()) not in _loading:
+        if name in _definitions and name not in _globals and (name, get_ident()) not in _loading:
             getattr(MAIN, name)
     _load_annotations(function)
 

@@ -35,13 +35,13 @@ _MODULE = re.compile(r"^((?:\w+/){0,2}?\w+)(?:/__init__)?(?:\.py|\.[\w.-]*so),",
 """Matches a module in a RECORD file, including one in a namespace package such as google/cloud/storage."""
 
 _imported: dict[str, tuple[str, str]] = {}  # cached: an upgrade does not affect loaded modules
-_compared: set[str] = set()
+_checked_modules: set[str] = set()
 
 
 def imported() -> dict[str, tuple[str, str]]:
     """Return the (name, version) of each distribution that this program has imported, keyed by one of its modules."""
-    loaded, ignored = set(sys.modules), _SDK_DEPENDENCIES.difference(_used_by_program()).union(OF_PROJECT)
-    for directory in filter(os.path.isdir, map(_absolute, sys.path)):
+    loaded, ignored = set(sys.modules), _SDK_DEPENDENCIES.difference(_referenced_deps()).union(OF_PROJECT)
+    for directory in filter(os.path.isdir, map(_abspath, sys.path)):
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
             module = min(modules & loaded, default="")
             is_new = module and module not in _imported and ignored.isdisjoint(modules)
@@ -52,8 +52,8 @@ def imported() -> dict[str, tuple[str, str]]:
 
 def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: bool) -> None:
     """Warn the caller about `imported` packages whose version differs here. Each is checked only once."""
-    for module in sorted(packages.keys() - _compared):
-        _compared.add(module)
+    for module in sorted(packages.keys() - _checked_modules):
+        _checked_modules.add(module)
         name, version = packages[module]
         local = [_field(dist, "Version") for dist in distributions(name=name) if _resolves_to(module, dist)]
         if any(local) and version not in local:
@@ -70,21 +70,21 @@ def _packages_in(directory: str, _mtime_ns: int) -> list[tuple[Distribution, set
     packages = []
     for package in distributions(path=[directory]):
         # Debian packages have no RECORD.
-        names = _MODULE.findall(_read(package, "RECORD")) or _read(package, "top_level.txt").split()
+        names = _MODULE.findall(_read_file(package, "RECORD")) or _read_file(package, "top_level.txt").split()
         names = names or [_field(package, "Name").lower().replace("-", "_")]
         # Skip private modules such as _distutils_hack, which Python imports at startup.
         packages.append((package, {name.replace("/", ".") for name in names if not name.startswith("_")}))
     return packages
 
 
-def _absolute(path: str) -> str:
+def _abspath(path: str) -> str:
     try:
         return os.path.abspath(path)
     except FileNotFoundError:  # the working directory was deleted
         return ""
 
 
-def _read(package: Distribution, file: str) -> str:
+def _read_file(package: Distribution, file: str) -> str:
     try:
         return package.read_text(file) or ""
     except (OSError, ValueError):  # corrupt metadata must not fail a call
@@ -93,19 +93,19 @@ def _read(package: Distribution, file: str) -> str:
 
 def _field(package: Distribution, name: str) -> str:
     match = re.search(
-        rf"^{name}: *(\S+)", _read(package, "METADATA") or _read(package, "PKG-INFO"), re.MULTILINE
+        rf"^{name}: *(\S+)", _read_file(package, "METADATA") or _read_file(package, "PKG-INFO"), re.MULTILINE
     )
     return match[1] if match else ""
 
 
 def _resolves_to(module: str, package: Distribution) -> bool:
     """Return whether a module resolves to this distribution, rather than being shadowed on ``sys.path``."""
-    top, directory = module.partition(".")[0], _absolute(str(package.locate_file("")))
-    first, own = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])
-    return bool(first and own and _absolute(first.origin or "") == _absolute(own.origin or ""))
+    top, directory = module.partition(".")[0], _abspath(str(package.locate_file("")))
+    spec, dist_spec = PathFinder.find_spec(top), PathFinder.find_spec(top, [directory])
+    return bool(spec and dist_spec and _abspath(spec.origin or "") == _abspath(dist_spec.origin or ""))
 
 
-def _used_by_program() -> set[str]:
+def _referenced_deps() -> set[str]:
     """Return the `_SDK_DEPENDENCIES` whose modules, classes or functions appear in the program's globals."""
     names = {
         f"{object.__getattribute__(value, '__dict__').get('__name__')}."  # `value.__name__` loads lazy modules

@@ -36,7 +36,7 @@ MAIN_NAMES = ("__main__", "__mp_main__")
 OF_MODULE = frozenset(("__builtins__", "__file__", "__loader__", "__name__", "__package__", "__spec__"))
 """Standard module attributes, which the node sets on ``__main__`` itself."""
 
-_LOOKUPS = frozenset(("eval", "exec", "globals"))
+_DYNAMIC_LOOKUPS = frozenset(("eval", "exec", "globals"))
 """A function that uses one of these builtins may access any global."""
 
 
@@ -61,11 +61,11 @@ _RECONSTRUCTORS = frozenset(
 
 def _reduce_code(code: CodeType) -> tuple[Any, ...]:
     """Preserve ``co_filename`` for remote tracebacks. cloudpickle 3.1.3+ replaces it with ``<dynamic-code>``."""
-    create, values = cloudpickle._code_reduce(code)
+    factory, values = cloudpickle._code_reduce(code)
     if "<dynamic-code>" not in values:
-        return create, values
+        return factory, values
     position = values.index("<dynamic-code>")
-    return create, (*values[:position], code.co_filename, *values[position + 1 :])
+    return factory, (*values[:position], code.co_filename, *values[position + 1 :])
 
 
 def _reduce_cached_function(function: Any) -> Any:
@@ -114,7 +114,7 @@ _ENUM_INTERNALS = frozenset(("_value_", "_name_", "_sort_order_", "_inverted_", 
 _NAMED_TYPES = FunctionType, type, _lru_cache_wrapper
 
 
-def _has_name(value: Any, names: Mapping[str, object]) -> bool:
+def _is_resolvable(value: Any, names: Mapping[str, object]) -> bool:
     """Return whether a ``__main__`` function or class is reachable from `names` by its qualified name."""
     if not issubclass(type(value), _NAMED_TYPES) or value.__module__ not in MAIN_NAMES:
         return False
@@ -176,7 +176,7 @@ class _DeferredCall:
         return self._call
 
 
-_LOCKS: dict[type, Any] = {type(create()): create for create in (threading.Lock, threading.RLock)}
+_LOCKS: dict[type, Any] = {type(factory()): factory for factory in (threading.Lock, threading.RLock)}
 """Global locks are recreated in each process, as in a process pool."""
 
 _VARIABLES = _DeferredCall(main_program.variables, (False,))
@@ -291,13 +291,13 @@ class CallPickler(_Pickler):
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
-            create, values, (attributes, _), *_ = reduced = _reduce_class(value)
+            factory, values, (attributes, _), *_ = reduced = _reduce_class(value)
             if not self.is_attribute(value):
                 return reduced
             # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._stamp_all(stateful, "the attribute {} of the class {}", value)
-            return create, values, (attributes, stamps), None, None, main_program.set_class
+            return factory, values, (attributes, stamps), None, None, main_program.set_class
         if type(value) is _DeferredCall:
             return value.__reduce__()  # skip the slow dispatch table lookup
         if _is_sentinel(value):
@@ -333,18 +333,18 @@ class CallPickler(_Pickler):
 
     def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
         """Reduce a function that is pickled by value."""
-        create, (code, variables, *rest), state, *_, setter = super()._dynamic_function_reduce(function)
+        factory, (code, variables, *rest), state, *_, setter = super()._dynamic_function_reduce(function)
         setter = main_program.set_function if self.is_attribute(function) else setter
         if function.__globals__ is self.main:
-            used = state[1]["__globals__"]
-            for name, value in list(used.items()):
+            captured = state[1]["__globals__"]
+            for name, value in list(captured.items()):
                 if name in OF_MODULE:
-                    del used[name]
+                    del captured[name]
                 elif type(value) in _LOCKS:
-                    used[name] = _DeferredCall(_LOCKS[type(value)])
-            if not _LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
+                    captured[name] = _DeferredCall(_LOCKS[type(value)])
+            if not _DYNAMIC_LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
                 variables = _ALL_VARIABLES
-        return self._add_globals(function, (create, (code, variables, *rest)), state, setter)
+        return self._add_globals(function, (factory, (code, variables, *rest)), state, setter)
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         """Build a function's reduce tuple, adding stamps so that the interpreter can keep unchanged globals.
@@ -357,10 +357,10 @@ class CallPickler(_Pickler):
         if function.__globals__ is self.main:
             label = "the global variable {}, which the function {} uses,"
             # Send all aliases of an object together, or they would end up bound to different copies.
-            used = state[1]["__globals__"]
-            if ids := {id(item) for item in used.values() if type(item) not in _NEVER_COPIED}:
-                used.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
-            state[1]["_stamps"] = self._stamp_all(used, label, function)
+            captured = state[1]["__globals__"]
+            if ids := {id(item) for item in captured.values() if type(item) not in _ATOMIC_TYPES}:
+                captured.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
+            state[1]["_stamps"] = self._stamp_all(captured, label, function)
             if setter is not main_program.set_function:
                 state, setter = ((), state), main_program.set_defined_function
         if setter is main_program.set_function:
@@ -374,7 +374,7 @@ class NamePickler(CallPickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Pickle ``__main__`` functions and classes by reference, unless they are anonymous, like lambdas."""
-        if _has_name(value, self.main):
+        if _is_resolvable(value, self.main):
             return value.__qualname__
         return super().reducer_override(value)
 
@@ -398,13 +398,13 @@ class _ResultPickler(_Pickler):
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES and "<" not in value.__qualname__:
             # A nested class can arrive without its enclosing class.
             main_program.load_if_possible(value.__qualname__.split(".")[:-1][:1])
-        if _has_name(value, main_program.shared) and sys.modules["__main__"] is main_program.MAIN:
+        if _is_resolvable(value, main_program.shared) and sys.modules["__main__"] is main_program.MAIN:
             return value.__qualname__
         return super().reducer_override(value)
 
 
 _SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
-_NEVER_COPIED = _SCALAR_TYPES | {FunctionType, ModuleType, type}
+_ATOMIC_TYPES = _SCALAR_TYPES | {FunctionType, ModuleType, type}
 """Types for which aliasing does not matter, so that receiving a value twice is harmless."""
 
 

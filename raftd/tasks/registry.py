@@ -60,13 +60,13 @@ class Registry:
         Raises:
             ConfigError: a kind is unknown or is not opt-in.
         """
-        known = self.opt_in_kinds
+        opt_in_kinds = self.opt_in_kinds
         for name in allow:
-            if name not in known:
-                why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+            if name not in opt_in_kinds:
+                note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
                 raise ConfigError(
-                    f"--allow {name}: this is not one of the kinds that need --allow{why}",
-                    try_=" ".join(f"--allow {kind}" for kind in known),
+                    f"--allow {name}: this is not one of the kinds that need --allow{note}",
+                    try_=" ".join(f"--allow {kind}" for kind in opt_in_kinds),
                 )
 
     def not_offered(self, name: str, offered: Iterable[str]) -> UnknownKind:
@@ -87,14 +87,14 @@ class Registry:
                 f"tasks of kind {name!r} must be allowed, and no node was started with --allow {name}",
                 try_=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
             )
-        known = sorted({*offered, *self.kinds})
+        kind_names = sorted({*offered, *self.kinds})
         import difflib  # lazy: slots never need it
 
-        matches = difflib.get_close_matches(name, known, n=1)
+        matches = difflib.get_close_matches(name, kind_names, n=1)
         suggestion = f"did you mean {matches[0]}? " if matches else ""
         return UnknownKind(
             f"no node has ever offered tasks of kind {name!r}",
-            try_=f"{suggestion}the kinds are: {', '.join(known)}",
+            try_=f"{suggestion}the kinds are: {', '.join(kind_names)}",
         )
 
     def find(self, name: str) -> TaskKind:
@@ -102,8 +102,8 @@ class Registry:
         kind = self.kinds.get(name)
         if kind is not None:
             return kind
-        why = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
-        raise UnknownKind(f"no task kind {name!r}{why}", try_=f"known kinds: {' '.join(sorted(self.kinds))}")
+        note = f" (it cannot be loaded: {self.broken[name]})" if name in self.broken else ""
+        raise UnknownKind(f"no task kind {name!r}{note}", try_=f"known kinds: {' '.join(sorted(self.kinds))}")
 
     def check(self, name: str, args: Sequence[str], env: Collection[str] = ()) -> None:
         """Validate a submission.

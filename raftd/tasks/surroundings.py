@@ -340,12 +340,12 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc costs 0.7 MB per slo
         """See ``importlib.abc.MetaPathFinder.find_spec``."""
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None and PathFinder in sys.meta_path:  # editable installs can have their own finders
-            others = (
+            finders = (
                 finder
                 for finder in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]
                 if hasattr(finder, "find_spec")
             )
-            spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
+            spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in finders)), None)
         if spec is None or spec.origin is None or spec.origin not in _program.sources:
             return None  # defer to the next finder
         spec.loader = _SourceLoader(fullname, spec.origin)

@@ -31,7 +31,7 @@ class LocalSlot:
         self.output_files: dict[str, str] = {}
         self._directory = directory
         self._stop_at = stop_at
-        self._runs = 0
+        self._run_count = 0
         self._context: TaskContext | None = None
         directory.mkdir(parents=True, exist_ok=True)
 
@@ -58,10 +58,10 @@ class LocalSlot:
                 f"{kind.name} is a program, which LocalSlot cannot run; test what kind.program(args) returns"
             )
         kind.check(args)
-        self._runs += 1
+        self._run_count += 1
         context = self._context = TaskContext(
             self,
-            task_id=f"t{self._runs}",
+            task_id=f"t{self._run_count}",
             attempt=attempt,
             fencing_token=fencing_token,
             array_index=array_index,
@@ -113,6 +113,6 @@ class LocalSlot:
 
     def make_workdir(self) -> Path:
         """Create a directory for this run. It is kept so that the test can inspect it."""
-        workdir = self._directory / f"run-{self._runs}"
+        workdir = self._directory / f"run-{self._run_count}"
         workdir.mkdir()
         return workdir.absolute()

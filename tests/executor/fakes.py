@@ -259,7 +259,7 @@ class FakeAttempts(SlotCore):
         self.newest: FencingToken | None = None
         self.are_dying = False
         self._attempts = {}
-        self._waits = Counter()
+        self._wait_counts = Counter()
         self._closed = False
 
     @property

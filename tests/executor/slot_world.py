@@ -69,7 +69,7 @@ class FakeProcess:
         self._crashed, self.running = self._crashed or self.running, None
         self.is_dead = True
 
-    def take_back(self, meanwhile: Callable[[], object]) -> frozenset[str]:
+    def drain_queue(self, meanwhile: Callable[[], object]) -> frozenset[str]:
         """Remove all requests from the queue, and return their tokens. After each of them, call ``meanwhile``.
 
         The process can take a request while raftd takes back the others.
@@ -100,7 +100,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
     placed: list[AttemptState] = []
     for slot in core._slots:
         process = processes.get(slot.index)
-        sent = [attempt.token_text for attempt in slot.sent]
+        sent = [attempt.token_str for attempt in slot.sent]
         assert sent == ([] if process is None else process.tokens()), (
             f"slot {slot.index}: raftd has sent {sent}"
         )
@@ -123,7 +123,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
             will_end = (
                 attempt.cancel_timer or slot.process is SlotProcessState.DYING or attempt is not slot.sent[-1]
             )
-            assert will_end, f"nothing ends the stop of {attempt.token_text}"
+            assert will_end, f"nothing ends the stop of {attempt.token_str}"
 
 
 class SlotWorld:
@@ -336,12 +336,12 @@ class RecordingPort(SlotPort):
         if len(queue) == self._queue_size:
             return False
         queue.append(
-            RunRequest(one.task_id, 1, attempt.token_text, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
+            RunRequest(one.task_id, 1, attempt.token_str, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
         )
         return True
 
-    def take_back(self, slot: int) -> Collection[str]:
-        return self._world.processes[slot].take_back(lambda: self._world.meanwhile(slot))
+    def drain_queue(self, slot: int) -> Collection[str]:
+        return self._world.processes[slot].drain_queue(lambda: self._world.meanwhile(slot))
 
     def stop(self, attempt: AttemptState) -> None:
         self._world.ask("stop", attempt.assignment.task_id)
@@ -370,14 +370,14 @@ class RecordingPort(SlotPort):
     def remove_result(self, path: bytes) -> None:
         self._world.asked.append(f"remove {path.decode()}")
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         world, counter = self._world, attempt.assignment.task_id
         if counter in world.storing:
             world.storing.remove(counter)
         if ended is not None:
             assert counter not in world.ended, "an attempt ends once"
             world.ended[counter] = ended
-            if can_wait:
+            if can_defer:
                 world.could_wait.append(counter)
 
     def report_waiting(self) -> None:

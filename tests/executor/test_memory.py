@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.executor.oom_monitor import RECENT_MS, OomMonitor
+from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import syscalls
 from tests.executor.fakes import FakeClock, Rig, assignment
@@ -55,7 +55,7 @@ def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
     assert not memory.killed_recently()
     oom.kills += 1
     assert memory.killed_recently()
-    clock.now_ms += RECENT_MS
+    clock.now_ms += OOM_WINDOW_MS
     assert not memory.killed_recently()
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.base.config import NodeConfig
-from raftd.executor.attach_loop import Lease, Plan, reconcile
+from raftd.executor.attach_loop import Lease, ReconcilePlan, reconcile
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import Assignment
@@ -34,18 +34,18 @@ TABLE = [
     # The columns are: a name, the attempts in the leader's record, the attempts that run on this node, those that have
     # ended here but are not recorded as ended, whether an attempt is stale, and the expected plan. A plan contains the
     # attempts to kill, to stop and to start.
-    ("nothing anywhere", (), (), (), never, Plan((), (), ())),
-    ("runs as recorded", (assignment(1),), (1,), (), always, Plan((), (), ())),
-    ("is missing", (assignment(1),), (), (), never, Plan((), (), (assignment(1),))),
-    ("was running, but does not exist any more", (assignment(1),), (), (), always, Plan((), (), ())),
-    ("has ended, but that is not recorded yet", (assignment(1),), (), (1,), never, Plan((), (), ())),
-    ("belongs to an older assignment", (), (1,), (), always, Plan((token(1),), (), ())),
-    ("shall end", (assignment(1, stop=CANCEL),), (1,), (), always, Plan((), ((token(1), CANCEL),), ())),
-    ("must stop, but has already ended", (assignment(1, stop=CANCEL),), (), (1,), never, Plan((), (), ())),
+    ("nothing anywhere", (), (), (), never, ReconcilePlan((), (), ())),
+    ("runs as recorded", (assignment(1),), (1,), (), always, ReconcilePlan((), (), ())),
+    ("is missing", (assignment(1),), (), (), never, ReconcilePlan((), (), (assignment(1),))),
+    ("was running, but does not exist any more", (assignment(1),), (), (), always, ReconcilePlan((), (), ())),
+    ("has ended, but that is not recorded yet", (assignment(1),), (), (1,), never, ReconcilePlan((), (), ())),
+    ("belongs to an older assignment", (), (1,), (), always, ReconcilePlan((token(1),), (), ())),
+    ("shall end", (assignment(1, stop=CANCEL),), (1,), (), always, ReconcilePlan((), ((token(1), CANCEL),), ())),
+    ("must stop, but has already ended", (assignment(1, stop=CANCEL),), (), (1,), never, ReconcilePlan((), (), ())),
     ("must stop before it starts", (assignment(1, stop=CANCEL),), (), (), never,
-     Plan((), (), (assignment(1, stop=CANCEL),))),
+     ReconcilePlan((), (), (assignment(1, stop=CANCEL),))),
     ("two attempts for one slot", (assignment(3), assignment(2)), (1,), (), never,
-     Plan((token(1),), (), (assignment(2), assignment(3)))),
+     ReconcilePlan((token(1),), (), (assignment(2), assignment(3)))),
 ]  # fmt: skip
 
 
@@ -172,7 +172,7 @@ def test_a_sleeping_machine_uses_up_leases_only_if_others_may_take_its_tasks(
     awake_ms, asleep_ms = 5_000, 3_600_000
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
-    monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
+    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
     assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (True, awake_ms + asleep_ms)
     syscalls.exclude_suspend()
     assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (False, awake_ms)

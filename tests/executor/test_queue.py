@@ -126,17 +126,17 @@ def test_each_attempt_in_a_queue_is_either_begun_or_taken_back() -> None:
     reader = QueueReader(reader_end.detach())
     for counter in (1, 2, 3):
         assert writer.put(request(counter))
-    assert reader.take() == request(1)
-    assert writer.take_back() == {"1.2", "1.3"}
-    assert writer.take_back() == set()
+    assert reader.pop() == request(1)
+    assert writer.drain_queue() == {"1.2", "1.3"}
+    assert writer.drain_queue() == set()
     assert writer.put(request(4, bytes(70_000)))
-    assert reader.take() == LargeRequest("1.4")
+    assert reader.pop() == LargeRequest("1.4")
     sent = 0
     while writer.put(request(5 + sent)):
         sent += 1
-    assert len(writer.take_back()) == sent > 50
+    assert len(writer.drain_queue()) == sent > 50
     writer.close()
-    assert reader.take() is None
+    assert reader.pop() is None
     reader._sock.close()
 
 
@@ -155,7 +155,7 @@ class RacingSocket:
     def recv(self, size: int, flags: int) -> bytes:
         data = self._sock.recv(size, flags)
         if len(self.begun) < 2:
-            self.begun.append(self._reader.take())
+            self.begun.append(self._reader.pop())
         return data
 
 
@@ -168,7 +168,7 @@ def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> Non
         assert writer.put(request(counter))
     racing = RacingSocket(own_end, reader)
     writer._reader = racing  # type: ignore[assignment]  # makes the race certain
-    assert writer.take_back() == {"1.1", "1.3", "1.5", "1.6"}
+    assert writer.drain_queue() == {"1.1", "1.3", "1.5", "1.6"}
     assert [one.task_id for one in racing.begun] == [2, 4]
     for end in (writer_end, own_end, reader._sock):
         end.close()

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import StaleToken, TooManyWaiting
-from raftd.executor.slot_core import IDLE_MS, RESUME_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
+from raftd.executor.slot_core import IDLE_TIMEOUT_MS, RESUME_DEBOUNCE_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.fakes import assignment, token
@@ -196,7 +196,7 @@ def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stoppin
         world.stop(1)
     world.shut_down("n1 is shutting down")
     world.wait(KILL_AFTER_MS)
-    assert (world.asked, world.core.grace_left_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+    assert (world.asked, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
     world.shut_down("n1 is shutting down", GRACE_MS)
     world.wait(KILL_AFTER_MS)
     assert world.asked == ["stop 1", "kill slot 0"]
@@ -542,7 +542,7 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     world.end_waiting(1)
     world.assign(4)
     assert 4 not in world.ended
-    world.wait(RESUME_MS - 1)
+    world.wait(RESUME_DEBOUNCE_MS - 1)
     assert world.asked == ["report waiting"]
     world.wait(1)
     assert world.asked == ["report waiting", "report waiting"]
@@ -592,16 +592,16 @@ def test_too_many_waiting_attempts_are_refused() -> None:
 
 def test_an_added_slot_has_a_process_while_it_is_used() -> None:
     world = SlotWorld()
-    world.renew(lease_ms=10 * IDLE_MS)
+    world.renew(lease_ms=10 * IDLE_TIMEOUT_MS)
     world.assign(1, slot=1)
     assert world.asked == ["add slot 1"]
     world.start_process(1)
     assert world.core.slots_ready == 1, "added slots do not count"
     world.run(1)
-    world.wait(IDLE_MS - 1)
+    world.wait(IDLE_TIMEOUT_MS - 1)
     world.assign(2, slot=1)
     world.run(1)
-    world.wait(IDLE_MS)
+    world.wait(IDLE_TIMEOUT_MS)
     assert world.asked == ["add slot 1", "add slot 1", "remove slot 1"]
     world.assign(3, slot=1)
     assert world.queue(1) == [], "the old process is ending"

@@ -9,7 +9,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.executor.slot_states import STOPPED_AS
+from raftd.executor.slot_states import STOP_OUTCOMES
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
 from tests.executor.slot_world import LEASE_MS, SlotWorld
 from tests.support import EFFORT
@@ -91,7 +91,7 @@ class RandomSlots(SlotWorld):
     def stop_some(self) -> None:
         reason = self.random.choice(list(StopReason))
         for counter in self._some():
-            self._add_reason(counter, STOPPED_AS[reason])
+            self._add_reason(counter, STOP_OUTCOMES[reason])
             self.stop(counter, reason)
 
     def discard_some(self) -> None:

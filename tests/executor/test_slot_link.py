@@ -42,4 +42,4 @@ async def test_frames_for_a_dead_slot_are_dropped() -> None:
         slot.close()
         link.send(Continue())
     link.send(Continue())
-    assert not link._unsent
+    assert not link._send_buffer

@@ -21,7 +21,7 @@ def said(rig: Rig) -> list[list[int]]:
 
 
 async def test_another_attempt_runs_while_one_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slot_core, "IDLE_MS", 100)
+    monkeypatch.setattr(slot_core, "IDLE_TIMEOUT_MS", 100)
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "1000"), assignment(2))
         await running_on_slot(rig, 1)

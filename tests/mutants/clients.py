@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "ignore a renewal for slots that have outlived a lease",
         "while the node has a lease, the supervisor kills no slot because of an earlier one",
-        (Edit("raftd/executor/supervisor.py", "slot.outlived = False", "pass"),),
+        (Edit("raftd/executor/supervisor.py", "slot.lease_expired = False", "pass"),),
         checks=(TESTS,),
         tests=("tests/executor/test_supervisor.py",),
     ),

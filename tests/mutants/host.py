@@ -219,8 +219,8 @@ MUTANTS = (
         (
             Edit(
                 SLOTS,
-                "with self._queues_taken_back(slot.sent):",
-                "with self._queues_taken_back([]):",
+                "with self._drained_queues(slot.sent):",
+                "with self._drained_queues([]):",
             ),
         ),
         checks=WHERE,
@@ -263,7 +263,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/executor/attach_loop.py",
-                "if token not in running and token not in unrecorded and not is_stale(assignment)",
+                "if token not in running and token not in unacked and not is_stale(assignment)",
                 "if token not in running",
             ),
         ),

@@ -71,7 +71,7 @@ class SlotProcess(FakeProcess):
     Attributes:
         index: the slot.
         serial: the number of the process.
-        lease_ms, outlived: as in ``supervisor.SlotProcess``.
+        lease_ms, lease_expired: as in ``supervisor.SlotProcess``.
         on_sent: called when there are new frames for ``raftd``.
         on_begin: called with each attempt that begins, and how many seconds it takes.
         doom: a moment, and what is called when it comes: "begin" or "end" of the next attempt, or "queue": the queue
@@ -84,7 +84,7 @@ class SlotProcess(FakeProcess):
         self.index = index
         self.serial = serial
         self.lease_ms = 0
-        self.outlived = False
+        self.lease_expired = False
         self.on_sent: Callable[[], None] = lambda: None
         self.on_begin: Callable[[RunRequest, float], None] = lambda request, takes_s: None
         self.doom: tuple[str, Callable[[], None]] | None = None
@@ -292,7 +292,7 @@ class Supervisor:
         if self._is_connected():
             self._deadline_ms = deadline_ms
             for process in self._slots.values():
-                process.outlived = False
+                process.lease_expired = False
             self._start_timer()
 
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
@@ -371,7 +371,7 @@ class Supervisor:
                 self._spawn(process.index)
 
     def _outlived(self) -> list[SlotProcess]:
-        return [process for process in self._slots.values() if process.outlived and not process.is_dead]
+        return [process for process in self._slots.values() if process.lease_expired and not process.is_dead]
 
     def _start_timer(self) -> None:
         """Wait for the next deadline."""
@@ -389,7 +389,7 @@ class Supervisor:
         if self._deadline_ms and now_ms >= self._deadline_ms:
             self._deadline_ms = 0
             for process in self._slots.values():
-                process.outlived = True
+                process.lease_expired = True
         for process in self._outlived():
             if now_ms < process.lease_ms:
                 self.trace.count("attempt outlived the lease of its node")

@@ -67,8 +67,8 @@ class SimulatedLink:
         self._pool.require("LeaseHeld", is_valid, f"{request.token} is sent without a lease")
         return self.process.put(request)
 
-    def take_back(self) -> frozenset[str]:
-        return self.process.take_back(self.process.race)
+    def drain_queue(self) -> frozenset[str]:
+        return self.process.drain_queue(self.process.race)
 
     # Methods of ``SlotLink``.
 
@@ -237,10 +237,10 @@ class SimulatedPool(SlotPool):
         if not was_busy:
             self._check()
 
-    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_wait: bool) -> None:
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
         if ended is not None:
             self._check_end(ended)
-        super().end_attempt(attempt, ended, can_wait)
+        super().end_attempt(attempt, ended, can_defer)
 
     def _check_end(self, ended: AttemptEnded) -> None:
         self.require("EndsOnce", ended.token in self._accepted, f"{ended.token} ends again, or was discarded")

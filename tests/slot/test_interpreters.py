@@ -331,7 +331,7 @@ def test_a_child_that_something_else_has_reaped_counts_as_ended(how: str, status
 async def test_all_processes_of_a_node_use_the_same_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(syscalls._Clock, "number", syscalls._Clock.number)
+    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
     syscalls.exclude_suspend()
     for options in ((), ("-O",)):  # with an option, the interpreter is started anew
         async with rig(tmp_path / str(len(options))) as one:

@@ -69,9 +69,9 @@ async def test_nothing_is_left_when_a_call_is_reported_that_may_run_again(
         tell = one.executor.attach.on_ended
         left: list[set[int]] = []
 
-        def told(end: AttemptEnded, can_wait: bool) -> None:
+        def told(end: AttemptEnded, can_defer: bool) -> None:
             left.append(alive(pids))
-            tell(end, can_wait)
+            tell(end, can_defer)
 
         monkeypatch.setattr(one.executor.attach, "on_ended", told)
         if how == "stopped":

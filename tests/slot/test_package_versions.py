@@ -58,7 +58,7 @@ def test_a_program_sends_the_packages_that_it_has_imported_but_not_those_of_the_
 async def test_the_caller_is_warned_once_for_each_package_and_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_warnings, "_subjects", set())
+    monkeypatch.setattr(call_warnings, "_issued_subjects", set())
     install(tmp_path / "site-packages", **{name: f"{name}.py" for name in ("old", "same", "own", "late")})
     first = {name: (name, "2") for name in ("old", "own", "absent")} | {"same": ("same", "1")}
     later = first | {"late": ("late", "3")}

@@ -325,11 +325,11 @@ def test_working_directory_is_used_again_only_if_it_is_unchanged(
     tmp_path: Path, task: Callable[[Path], None], is_kept: bool
 ) -> None:
     workdir = WorkDir(tmp_path)
-    first = workdir.use("1.1")
+    first = workdir.get_or_create("1.1")
     task(first)
     workdir.clean()
     assert (first.exists() and not first.is_symlink()) is is_kept
-    again = workdir.use("1.2")
+    again = workdir.get_or_create("1.2")
     assert (again == first) is is_kept
     assert (list(again.iterdir()), again.stat().st_mode & 0o777) == ([], 0o700)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from raftd.executor.slot_pool import BECAME_DAEMON
+from raftd.executor.slot_pool import DAEMONIZED_REASON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
 from raftd.tasks.context import current_context
@@ -149,7 +149,7 @@ async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path)
 
     async with rig(tmp_path) as one:
         end = await one.run(call(1, detaches))
-        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, BECAME_DAEMON)
+        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, DAEMONIZED_REASON)
         assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 

@@ -16,8 +16,8 @@ from tests.threads import races
 
 
 def test_two_threads_get_the_same_working_directory(tmp_path: Path) -> None:
-    for number, race in enumerate(races(WorkDir.use)):
-        use = partial(WorkDir(tmp_path).use, f"1.{number}")
+    for number, race in enumerate(races(WorkDir.get_or_create)):
+        use = partial(WorkDir(tmp_path).get_or_create, f"1.{number}")
         assert race.run(use, use) == (tmp_path / f"1.{number}",) * 2
 
 
@@ -27,7 +27,7 @@ def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(
 
     def put_then_serve() -> bytes:
         node.receive()
-        request = node.take(StoreBlob)
+        request = node.pop(StoreBlob)
         assert request is not None
         try:
             with pytest.raises(RuntimeError):

@@ -42,7 +42,7 @@ class PlayedSlots(SlotPool):
     def end(self, task_id: int, report: EndReport) -> None:
         """Let a task end. Do nothing if the attempt in the report has already ended."""
         attempt = self.running.get(task_id)
-        if attempt is not None and attempt.token_text == report.token:
+        if attempt is not None and attempt.token_str == report.token:
             del self.running[task_id]
             # No time has passed, so that commands always print the same duration.
             report.started_at_ms = report.ended_at_ms = self.now_ms()
@@ -57,11 +57,11 @@ class PlayedSlots(SlotPool):
         self._soon(self.on_begin, self._build_request(attempt, deadline_ms))
         return True
 
-    def take_back(self, slot: int) -> Collection[str]:
+    def drain_queue(self, slot: int) -> Collection[str]:
         return ()
 
     def stop(self, attempt: AttemptState) -> None:
-        self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_text, "stopped"))
+        self._soon(self.end, attempt.assignment.task_id, EndReport(attempt.token_str, "stopped"))
 
     def signal(self, attempt: AttemptState, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))
