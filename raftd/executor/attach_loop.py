@@ -141,7 +141,7 @@ class AttachLoop:
         """Report a finished attempt to the leader, resending until the report is acknowledged.
 
         Args:
-            ended: the report; None for a discarded attempt.
+            report: the final report; None for a discarded attempt.
             can_defer: whether the slot has enough queued work to delay the report. Such reports are coalesced, because
                 one log entry per attempt is far more expensive for every node.
         """
@@ -584,7 +584,7 @@ def reconcile(
     Args:
         desired: every attempt that the leader assigns to this node.
         running: attempts that are running or queued locally.
-        unrecorded: finished attempts whose reports are unacknowledged.
+        unacked: finished attempts whose reports are unacknowledged.
         is_stale: returns whether the slot has already accepted this token or a higher one. Stale assignments never
             start.
     """

@@ -9,7 +9,7 @@ An attempt starts in UNSENT and is dropped once it reaches ENDED (``slot_states.
     -----------  --------------------------------------------------------  -----------
     UNSENT       the process can accept it and the lease is valid          SENT
                  stopped, discarded, or queued behind a waiting attempt    ENDED
-    SENT         taken back from the queue                                 UNSENT
+    SENT         drained from the queue                                    UNSENT
                  stopped or timed out: SIGTERM, later SIGKILL              SENT
                  discarded: SIGKILL                                        SENT
                  report: terminated by an external SIGTERM                 INTERRUPTED
@@ -29,7 +29,7 @@ A slot process starts in ABSENT and receives attempts only in READY (``slot_stat
     any          the whole process tree has exited                         ABSENT
 
 Attempts are pipelined: raftd writes several to a socket queue, and the slot process dequeues them without a round trip.
-A SENT attempt therefore may or may not have started. When the difference matters, the core first takes back whatever is
+A SENT attempt therefore may or may not have started. When the difference matters, the core first drains whatever is
 still queued. For example, suppose 4, 5 and 6 are SENT and 5 must be stopped. If the queue still holds 5 and 6, then 5
 never started and can finish immediately. If it holds only 6, then 5 is running or just finished, and the report for 4
 is in flight.
@@ -106,7 +106,7 @@ class SlotPort(Protocol):
         """Start or stop an added slot's process."""
 
     def capture_output(self, attempt: AttemptState) -> None:
-        """Attribute the slot's subsequent output to this attempt. May be repeated if the attempt was taken back."""
+        """Attribute the slot's subsequent output to this attempt. May be repeated if the attempt is resent."""
 
     def store_result(self, attempt: AttemptState, path: bytes) -> None:
         """Close the attempt's output and start uploading its result. Completion calls ``SlotCore.on_stored``."""
@@ -130,7 +130,7 @@ class SlotCore:
     """The state machine for all slots on a node.
 
     An attempt that waits for other tasks (``declare_waiting``) keeps its slot. To maintain the node's concurrency, the
-    leader may then assign work to an *added slot*, whose process is spawned on demand and stopped after ``IDLE_TIMEOUT_MS``.
+    leader may then assign work to an *added slot*, whose process is spawned on demand and stopped when idle.
 
     Args:
         name: the node name.
@@ -421,7 +421,7 @@ class SlotCore:
                 del self._wait_counts[token]
                 self._port.call_later(RESUME_DEBOUNCE_MS, self._port.report_waiting)
 
-    # --- sending and taking back ------------------------------------------------------------------------------------
+    # --- sending and draining ---------------------------------------------------------------------------------------
 
     def _validate_assignment(self, assignment: Assignment) -> str:
         if self._closed:
@@ -562,7 +562,7 @@ class SlotCore:
             self._kill(attempt)
 
     def _is_latest(self, attempt: AttemptState) -> bool:
-        """Return whether this is the slot's last started attempt. Exact only after the queue was taken back."""
+        """Return whether this is the slot's last started attempt. Exact only after the queue was drained."""
         sent = self._slots[attempt.assignment.slot].sent
         return bool(sent) and sent[-1] is attempt
 

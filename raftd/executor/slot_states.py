@@ -37,7 +37,7 @@ class Phase(Enum):
     """An attempt's lifecycle phase. See ``slot_core`` for the transitions."""
 
     UNSENT = "unsent"
-    """Not started: not yet sent to the slot process, or taken back from its queue."""
+    """Not started: not yet sent to the slot process, or drained from its queue."""
     SENT = "sent"
     """Queued in the slot process, running, or finished with its report in flight."""
     INTERRUPTED = "interrupted"
@@ -185,9 +185,9 @@ class SlotState(Struct, eq=False):
         unsent: attempts not yet sent to the process, in order.
         sent: attempts sent but not yet reported, in order. raftd treats the first as current, although the process may
             already be running a later one.
-        newest: the highest fencing token accepted.
-        refill_threshold: low-water mark for ``attempt_count``. At or below it, reports are sent immediately so that the leader
-            refills the slot.
+        max_token: the highest fencing token accepted.
+        refill_threshold: low-water mark for ``attempt_count``. At or below it, reports are sent immediately so that
+            the leader refills the slot.
         send_threshold: low-water mark for ``sent``, at which more attempts are sent. Lowered if the queue was full.
         has_lease: whether the process may outlive the node lease. The extension belongs to the current attempt, so no
             other attempt is sent while it applies.

@@ -159,7 +159,7 @@ class SlotProcess:
     Attributes:
         status: the wait status, once reaped.
         lease_ms: the deadline from ``SLOT_LEASE``; 0 if none.
-        outlived: whether the node lease expired during this process's lifetime and has not been renewed.
+        lease_expired: whether the node lease expired during this process's lifetime and has not been renewed.
         dying: whether the process tree is being killed.
         tree: the pids attributed to this slot at the last process table scan.
     """
@@ -502,7 +502,7 @@ class Supervisor:
         )
         if self._closing or slot.index not in self._desired_slots:
             return
-        # A slot exits with status 0 to be recycled after a task. Any other early exit is a startup failure.
+        # An early exit with a nonzero status is a startup failure, so back off.
         failed_early = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
         if slot.cause is ExitCause.EXITED and failed_early:
             self._schedule_respawn(slot.index)
@@ -560,7 +560,7 @@ def _run_guard(supervisor_pid: int) -> NoReturn:
 
 
 def main(arguments: list[str]) -> int:
-    """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES COUNTS_SLEEP``."""
+    """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES WITH_SUSPEND``."""
     control_fd, directory, mark, slots, nice, open_files, with_suspend = arguments
     if not int(with_suspend):
         syscalls.exclude_suspend()

@@ -29,14 +29,11 @@ class ChildReaper:
 
     If the supervisor dies, it kills the whole process tree and exits.
 
-    Args:
-        supervisor: the parent's pid.
-
     Attributes:
-        interpreters: the children whose process trees ``kill_task_processes`` spares.
-        idle: idle interpreter -> descriptor that becomes readable when its submitter exits. ``wait`` then shuts it
-            down.
-        exiting: interpreter that is shutting down -> deadline at which ``wait`` kills it.
+        interpreter_pids: the children whose process trees ``kill_task_processes`` spares.
+        submitter_fds: maps an idle interpreter's pid to a descriptor that becomes readable when its submitter exits.
+            ``wait`` then shuts the interpreter down.
+        deadlines: maps the pid of each interpreter that is shutting down to the time at which ``wait`` kills it.
         exit_grace_ms: the grace period for that shutdown.
         was_terminated: set on SIGTERM and cleared by the caller. The supervisor sends SIGTERM to stop the attempt, and
             systemd sends it to stop the node.
@@ -179,7 +176,7 @@ class ChildReaper:
             _reap(pid)
 
     def task_roots(self, table: Mapping[int, int]) -> set[int]:
-        """Return our children in the process table, excluding interpreters."""
+        """Return the roots of the task's process trees: all our children except interpreters."""
         return syscalls.children(os.getpid(), table) - self.interpreter_pids
 
     def has_task_processes(self) -> bool:

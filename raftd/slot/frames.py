@@ -101,7 +101,7 @@ class RunRequest(Frame, tag=1):
         """Return the variables to add to the attempt's runtime environment.
 
         Args:
-            submitted: the variables in the runtime environment, which take precedence. For example, a submitter that
+            submitter_env: the submitter's variables, which take precedence. For example, a submitter that
                 set ``RAFTCTL_TOKEN`` for another cluster keeps that token.
         """
         variables = self.credentials | self.env
@@ -561,7 +561,7 @@ def describe_error(error: BaseException, suffix: str = "") -> str:
 
 
 def shorten(text: str, suffix: str = "") -> str:
-    """Collapse ``text`` to one line and truncate it so that it fits in ``MAX_REASON_CHARS`` together with ``suffix``."""
+    """Collapse ``text`` to one line and truncate it to fit in ``MAX_REASON_CHARS`` together with ``suffix``."""
     text = " ".join(text.split()).removesuffix(":")
     max_chars = MAX_REASON_CHARS - len(suffix) - 2 if suffix else MAX_REASON_CHARS
     text = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
@@ -633,7 +633,7 @@ class QueueWriter:
 
 
 IDLE_TIMEOUT_S = 1
-"""How long ``QueueReader.take`` waits for an attempt."""
+"""How long ``QueueReader.pop`` waits for an attempt."""
 
 
 class QueueReader:
@@ -672,7 +672,7 @@ class QueueReader:
 
 
 def dequeue_request(queue: QueueReader, channel: Channel, *, wait: bool = True) -> RunRequest | None:
-    """Like ``QueueReader.take``, but resolve a ``LargeRequest`` over ``channel``.
+    """Like ``QueueReader.pop``, but resolve a ``LargeRequest`` over ``channel``.
 
     Return None if raftd has closed the queue or the channel.
     """

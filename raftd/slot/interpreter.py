@@ -432,7 +432,7 @@ def serve(slot_pid: int, interpreter: Interpreter) -> NoReturn:
     """Initialize a new interpreter process, run attempts and exit.
 
     Args:
-        slot: the slot's pid. The kernel kills this process if the slot dies.
+        slot_pid: the parent's pid. The kernel kills this process if the slot dies.
     """
     syscalls.die_with_parent(signal.SIGKILL)
     if os.getppid() != slot_pid:

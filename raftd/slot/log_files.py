@@ -22,7 +22,7 @@ class LogFiles:
     """A program's open log files.
 
     Attributes:
-        descriptors: redirected descriptor (1 or 2) -> log file descriptor.
+        descriptors: maps each redirected stream (1 or 2) to its log file's descriptor.
     """
 
     def __init__(self, descriptors: dict[int, int]) -> None:

@@ -72,7 +72,6 @@ class Slot:
         channel: the channel to raftd.
         lock_fd: the supervisor's lock.
         run_dir: this process's scratch directory.
-        supervisor: the parent's pid.
         is_added: see ``main``.
     """
 

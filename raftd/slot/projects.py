@@ -5,7 +5,7 @@ inside the project) are therefore not installed: each task imports them from its
 
 Environments live in ``<data>/environments``, keyed by a digest of the project's dependency manifests:
 
-- ``DIGEST``: the virtualenv. The file ``marker`` marks a finished build, and ``roots`` lists the local packages.
+- ``DIGEST``: the virtualenv. The file ``complete`` marks a finished build, and ``local`` lists the local packages.
 - ``DIGEST.lock``: a shared lock, held while a task uses the environment.
 - ``DIGEST.build``: an exclusive lock, held during the build.
 

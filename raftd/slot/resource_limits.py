@@ -295,7 +295,7 @@ class UsageMonitor:
         """Close the accounting period for an attempt in interpreter ``pid``, and start the next.
 
         Returns:
-            ``(result of exceeded(), (peak_bytes, cpu_ms))``.
+            The error message for an exceeded limit, if any, and the usage as ``(peak_bytes, cpu_ms)``.
         """
         with suppress(OSError, KeyError):  # the interpreter died, or a sandbox hides these files
             self._cpu_ms = max(self._cpu_ms, _parse_process(Path(f"/proc/{pid}/stat").read_bytes()).cpu_ms)

@@ -146,7 +146,7 @@ def set_process_name(name: str) -> None:
 
 
 def process_name(pid: int) -> str:
-    """Return a process's name (comm), or "" if it is gone."""
+    """Return a process's name (comm), or "" if it has exited. Outside Linux, always return "a process"."""
     if not LINUX:
         return "a process"
     try:
@@ -171,7 +171,7 @@ def kill_group_on_hangup(pipe: int, pgid: int) -> None:
 
     Args:
         pipe: the read end.
-        group: the process group id.
+        pgid: the process group to kill.
     """
     if LINUX:
         fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)

@@ -98,7 +98,7 @@ class WorkDir:
 
     Args:
         parent: where working directories are created.
-        existing: a directory for the first attempt, or None to create one.
+        initial_dir: a directory for the first attempt, or None to create one.
         keep: whether later attempts also use ``initial_dir``, including any changes made to it.
     """
 
