@@ -148,9 +148,8 @@ class NodeComponents:
 
     async def run_tasks(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Start running tasks. See ``Executor.stop`` for ``leave``."""
-        self.exit_stack.push_async_callback(
-            executor.stop, max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS), leave
-        )
+        grace_ms = max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS)
+        self.exit_stack.push_async_callback(executor.stop, grace_ms, leave)
         await executor.start()
 
     def serve_metrics(self, executor: Executor, extra: Callable[[], Metrics] = lambda: ()) -> None:

@@ -113,11 +113,8 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
     if b"BEGIN CERTIFICATE" in pem and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
     token = InvitationToken.read(invitation.token.encode())
-    if (
-        is_usable(pem, trusted, datetime.now(UTC))
-        and token
-        and read_subject(pem).invitation == token.invitation
-    ):
+    now = datetime.now(UTC)
+    if is_usable(pem, trusted, now) and token and read_subject(pem).invitation == token.invitation:
         write_trusted(RealFileSystem(), data_dir, trusted)
     else:
         await retry_until(

@@ -134,9 +134,8 @@ async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Fut
 
 def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     """Add the memory, GPU and Python version labels. Raises ``ConfigError`` if a configured label is invalid."""
-    labels = capacity.with_resource_labels(
-        config.labels, capacity.overhead_mib(config.slots, is_worker=is_worker)
-    )
+    overhead_mib = capacity.overhead_mib(config.slots, is_worker=is_worker)
+    labels = capacity.with_resource_labels(config.labels, overhead_mib)
     try:
         check_labels(labels.items())
     except InvalidRequest as error:

@@ -34,15 +34,13 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
     identity = directory.identity
     local = member_node(config, identity)
     recovered = directory.recovered
-    committed = replay_committed(
-        load_initial_state(directory), recovered.entries, recovered.hard_state.commit
-    )
+    replayed = replay_committed(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
     registered = registered_incarnations(recovered.entries)
     missing: Mapping[str, str] = {}
 
     def latest(store_id: int) -> Start:
         start = directory.starts.latest(store_id)
-        known = [node.incarnation for node in committed.state.nodes.values() if node.store_id == store_id]
+        known = [node.incarnation for node in replayed.state.nodes.values() if node.store_id == store_id]
         return Start(max(start.incarnation, registered.get(store_id, 0), *known), start.number)
 
     def record_missing(reasons: Mapping[str, str]) -> None:
@@ -56,8 +54,8 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
             await poll_members(
                 config,
                 local,
-                [RemoteNode(member.name, member.store_id, member.address) for member in committed.members],
-                removed_stores=committed.state.removed_stores,
+                [RemoteNode(member.name, member.store_id, member.address) for member in replayed.members],
+                removed_stores=replayed.state.removed_stores,
                 latest=latest,
                 reason="waits until the other members have confirmed its copied data directory",
                 check=lambda remote, known, _: _check_not_stale(directory, remote, known),

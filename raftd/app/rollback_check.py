@@ -62,9 +62,7 @@ async def poll_members(
     confirmed: set[int] = set()
 
     def not_ready() -> WaitsForMembers:
-        missing = ", ".join(
-            peer.name for store_id, peer in known.items() if store_id not in confirmed | removed
-        )
+        missing = ", ".join(peer.name for store, peer in known.items() if store not in confirmed | removed)
         return WaitsForMembers(
             f"{local.name} {reason}; missing: {missing or 'none'}",
             try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",

@@ -187,16 +187,14 @@ def _recover(
         state = last.state
         if not state.applied_index:
             raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
-        commit_index = max(merged.base.index, *(store.log.commit_index for store in stores))
-        committed = (
-            last if commit_index >= state.applied_index else _apply(fs, stores, merged, commit_index)[0]
-        )
+        commit = max(merged.base.index, *(store.log.commit_index for store in stores))
+        committed = last if commit >= state.applied_index else _apply(fs, stores, merged, commit)[0]
         unusable = _find_unusable(stores, committed)
         if not force and failure is None:
             _check_majority(stores, unusable, committed.configuration)
         if not accept_loss:
             _check_loss(stores, merged, failure)
-        other_logs = _find_divergent(fs, stores, merged, commit_index)
+        other_logs = _find_divergent(fs, stores, merged, commit)
         blobs = _OfflineBlobs(fs, directories)
         backup = asyncio.run(_write_backup(state, blobs, into))
     available = {store.identity.store_id for store in stores}
@@ -205,7 +203,7 @@ def _recover(
     return Recovery(
         index=state.applied_index,
         last_date_ms=state.dates.date_ms(state.cluster_time_ms),
-        commit_index=commit_index,
+        commit_index=commit,
         end_index=merged.end_index,
         failure=failure.message if failure else "",
         left_out={
@@ -278,11 +276,8 @@ def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> 
     """Compute ``Recovery.unusable``."""
     reasons = {store.identity.name: store.start_error for store in stores if store.start_error}
     for store, other in permutations(stores, 2):
-        if (
-            store.starts
-            and other.starts
-            and store.starts.predates(other.starts.latest(store.identity.store_id))
-        ):
+        store_id = store.identity.store_id
+        if store.starts and other.starts and store.starts.predates(other.starts.latest(store_id)):
             reasons[store.identity.name] = (
                 f"it is an old copy: it lacks a start that {other.identity.name} knows"
             )
@@ -293,13 +288,11 @@ def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> 
     return reasons
 
 
-def _check_majority(
-    stores: Sequence[SalvagedStore], unusable: Container[str], configuration: Configuration
-) -> None:
+def _check_majority(stores: Sequence[SalvagedStore], unusable: Container[str], config: Configuration) -> None:
     """Reject the recovery if the usable nodes form a quorum: restarting them preserves more than any backup."""
     identities = [store.identity for store in stores]
     usable = {node.store_id: node.name for node in identities if node.name not in unusable}
-    if has_quorum(configuration, usable):
+    if has_quorum(config, usable):
         raise StorageError(
             f"nothing has to be recovered: {', '.join(sorted(usable.values()))} are intact, and a majority",
             try_="start these nodes, then replace the others: raftctl node replace NODE. If they do not start: add "
@@ -345,10 +338,8 @@ def _apply(
 def _load_base(fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog) -> InitialState:
     """Load the state and configuration at ``merged.base``."""
     state, configuration = State(), Configuration(())
-    trusted_first = sorted(stores, key=lambda store: store.has_diverged)
-    path = next(
-        (store.snapshots[merged.base] for store in trusted_first if merged.base in store.snapshots), None
-    )
+    by_trust = sorted(stores, key=lambda store: store.has_diverged)
+    path = next((store.snapshots[merged.base] for store in by_trust if merged.base in store.snapshots), None)
     if path is not None:
         reader = open_snapshot(fs, path, stores[0].identity.cluster_id)
         try:

@@ -328,8 +328,8 @@ class ClusterBlobs:
         )
 
     async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], name: str) -> None:
-        async def counted(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
-            async for chunk in chunks:
+        async def counted(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+            async for chunk in parts:
                 yield chunk
                 sent_bytes[name] += sum(map(len, chunk.values()))
 
@@ -337,10 +337,7 @@ class ClusterBlobs:
             if name == self._name:
                 await self.local.pin(group)
             else:
-                async with (
-                    aclosing(self.local.send(group, name)) as chunks,
-                    aclosing(counted(chunks)) as sent,
-                ):
+                async with aclosing(self.local.send(group, name)) as parts, aclosing(counted(parts)) as sent:
                     await self._peers.push(name, [blob.ref for blob in group], sent)
             record_progress()
         sent_bytes[name] = sum(blob.ref.size_bytes for blob in blobs)
@@ -375,11 +372,8 @@ class ClusterBlobs:
         errors |= {ref: BlobUnreadable(ref.digest) for ref in errors if self.local.is_unreadable(ref.digest)}
         recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._name in rec.holders)
         if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
-            log.warning(
-                "lost %d blob replicas and failed to refetch them: %s",
-                len(lost),
-                next(iter(errors.values())),
-            )
+            first_error = next(iter(errors.values()))
+            log.warning("lost %d blob replicas and failed to refetch them: %s", len(lost), first_error)
             with suppress(RaftdError):  # no leader; the next GC pass retries
                 await self._drop(lost)
         return {ref.digest: error.message for ref, error in errors.items()}

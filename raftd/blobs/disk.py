@@ -401,11 +401,9 @@ class DiskBlobs:
     def stat(self, digest: str) -> BlobStat | None:
         """Return a blob's metadata, or None if it is missing or unreadable. Does not block."""
         info = self._files.get(check_digest(digest))
-        return (
-            BlobStat(BlobRef(digest, info.size_bytes), info.pinned)
-            if info and not info.is_unreadable
-            else None
-        )
+        if not info or info.is_unreadable:
+            return None
+        return BlobStat(BlobRef(digest, info.size_bytes), info.pinned)
 
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob's file failed. Does not block."""
@@ -414,17 +412,13 @@ class DiskBlobs:
     def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
         """Return (digest, last-use time) for each blob unused for at least ``for_ms``. Does not block."""
         cutoff_ms = self._clock_ms() - for_ms
-        return [
-            (digest, info.used_ms) for digest, info in self._files.copy().items() if info.used_ms <= cutoff_ms
-        ]
+        files = self._files.copy()
+        return [(digest, info.used_ms) for digest, info in files.items() if info.used_ms <= cutoff_ms]
 
     def list(self) -> list[BlobStat]:
         """Return all local blobs, including unreadable ones, sorted by digest. Does not block."""
-        files = self._files.copy()
-        return [
-            BlobStat(BlobRef(digest, files[digest].size_bytes), files[digest].pinned)
-            for digest in sorted(files)
-        ]
+        files = sorted(self._files.copy().items())
+        return [BlobStat(BlobRef(digest, info.size_bytes), info.pinned) for digest, info in files]
 
     def total(self) -> tuple[int, int]:
         """Return the blob count and the total size in bytes. Does not block."""

@@ -178,13 +178,11 @@ class LocalBlobs:
 
     async def _begin(self, digest: str | None, size_bytes: int | None) -> Upload:
         """Start an upload in a thread, and abort it if the caller is cancelled in the meantime."""
-        future = asyncio.ensure_future(
-            asyncio.to_thread(self.disk.begin, digest=digest, size_bytes=size_bytes)
-        )
+        task = asyncio.ensure_future(asyncio.to_thread(self.disk.begin, digest=digest, size_bytes=size_bytes))
         try:
-            return await asyncio.shield(future)
+            return await asyncio.shield(task)
         except asyncio.CancelledError:
-            future.add_done_callback(_abort_upload)
+            task.add_done_callback(_abort_upload)
             raise
 
     async def receive_group(self, chunks: AsyncIterator[Chunk], *, pinned: bool = True) -> list[Blob]:
@@ -242,12 +240,9 @@ class LocalBlobs:
 
     def _renew(self, refs: Sequence[BlobRef]) -> None:
         for ref in refs:
-            stat = self.stat(ref.digest)
-            if (
-                stat is None
-                or stat.ref != ref
-                or not (self.packs.renew(ref.digest) or self.disk.renew(ref.digest))
-            ):
+            digest = ref.digest
+            stat = self.stat(digest)
+            if stat is None or stat.ref != ref or not (self.packs.renew(digest) or self.disk.renew(digest)):
                 raise BlobNotFound(f"it does not have blob {ref.digest[:12]}")
 
     @contextmanager

@@ -427,9 +427,7 @@ def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]
         raise StorageError(f"the index of pack {number} is damaged")
     _, written_bytes = _INDEX_HEADER.unpack_from(data)
     entries = _INDEX_ENTRY.iter_unpack(memoryview(data)[_INDEX_HEADER.size :])
-    return written_bytes, {
-        digest: PackEntry(number, offset, size_bytes) for digest, offset, size_bytes in entries
-    }
+    return written_bytes, {digest: PackEntry(number, offset, size) for digest, offset, size in entries}
 
 
 def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:

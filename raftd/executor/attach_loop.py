@@ -34,7 +34,6 @@ from raftd.executor.config import (
     AttachTransport,
     Clock,
     ExecutorConfig,
-    Leader,
     LeaderWatcher,
     NextIncarnation,
 )
@@ -51,6 +50,7 @@ from raftd.scheduler.state.attach import (
     Waiting,
     Welcome,
 )
+from raftd.scheduler.state.members import Leader
 from raftd.scheduler.state.model import FencingToken, StopReason
 from raftd.security.attempt_tokens import SECRET_BYTES
 

@@ -15,6 +15,7 @@ from typing import Protocol, TypeAlias
 from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.state.members import Leader
 from raftd.scheduler.state.model import BlobRef
 from raftd.slot.resource_limits import ResourceLimits
 
@@ -173,10 +174,6 @@ class AttachTransport(Protocol):
             RaftdError: the stream cannot be opened.
         """
         ...
-
-
-Leader: TypeAlias = tuple[str, str]
-"""A leader's name and address."""
 
 
 class LeaderWatcher(Protocol):

@@ -85,12 +85,7 @@ class SlotPool(SlotPort):
     """
 
     def __init__(
-        self,
-        config: ExecutorConfig,
-        clock: Clock,
-        blobs: BlobTransfers,
-        logs: OutputStore,
-        oom: OomMonitor,
+        self, config: ExecutorConfig, clock: Clock, blobs: BlobTransfers, logs: OutputStore, oom: OomMonitor
     ) -> None:
         self._config = config
         self._clock = clock

@@ -68,11 +68,8 @@ class RepairPass:
         return len(self._valid_holders(record)) < self._target_count
 
     def _valid_holders(self, record: BlobRecord) -> set[str]:
-        return (
-            set(record.holders)
-            .intersection(self._nodes)
-            .difference(self._unverified.get(record.ref.digest, ()))
-        )
+        unverified = self._unverified.get(record.ref.digest, ())
+        return set(record.holders).intersection(self._nodes).difference(unverified)
 
     async def run(self, records: Iterable[BlobRecord]) -> None:
         """Replicate blobs and commit their new holders. Raises ``RaftdError`` if a commit fails."""
@@ -83,9 +80,8 @@ class RepairPass:
                 await self._replicate(group)
                 self.tried_count += len(group)
 
-        for outcome in await asyncio.gather(
-            *(worker() for _ in range(MAX_CONCURRENT_GROUPS)), return_exceptions=True
-        ):
+        workers = (worker() for _ in range(MAX_CONCURRENT_GROUPS))
+        for outcome in await asyncio.gather(*workers, return_exceptions=True):
             if outcome is not None:
                 raise outcome
 
@@ -98,11 +94,8 @@ class RepairPass:
         # Fall back to the remaining holders, so that any that lost their replica are dropped from the record.
         for name in dict.fromkeys((*nodes, *group[0].holders)):
             records = filter(None, (self._member.state.blob(blob.ref.digest) for blob in group))
-            needed = [
-                blob
-                for blob in records
-                if self.needs_replicas(blob) and name not in self._valid_holders(blob)
-            ]
+            under_replicated = filter(self.needs_replicas, records)
+            needed = [blob for blob in under_replicated if name not in self._valid_holders(blob)]
             if needed and name not in self.unreachable:
                 await self._request_hold(name, needed)
 
@@ -184,9 +177,8 @@ class BlobRepairer:
     async def _repair_new(self) -> None:
         """Repair the blobs that have become under-replicated since the last check."""
         member = self._member
-        voters = blob_replication.live_voters(
-            member.state, member.cluster_clock.now_ms(), self._lost_after_ms
-        )
+        now_ms = member.cluster_clock.now_ms()
+        voters = blob_replication.live_voters(member.state, now_ms, self._lost_after_ms)
 
         def under_replicated() -> set[int]:
             return set().union(*blob_replication.under_replicated(member.state, voters).values())
@@ -195,20 +187,15 @@ class BlobRepairer:
         if not (new := before - self._tried):
             self._tried = before
             return
-        repair = self._new_pass(
-            voters, blob_replication.quorum_size(blob_replication.remaining_voters(member.state))
-        )
+        remaining = blob_replication.remaining_voters(member.state)
+        repair = self._new_pass(voters, blob_replication.quorum_size(remaining))
         async for records in scan_blobs(member.state, lambda blob: blob_key(blob.ref.digest) in new):
             await repair.run(records)
         self._tried = before & under_replicated()
         if failed := new & self._tried:
             digest = f"{min(failed):064x}"
-            log.warning(
-                "%d blobs are under-replicated, such as %s: %s",
-                len(failed),
-                digest[:12],
-                repair.reason(digest),
-            )
+            reason = repair.reason(digest)
+            log.warning("%d blobs are under-replicated, such as %s: %s", len(failed), digest[:12], reason)
         else:
             log.info("repaired %d under-replicated blobs", len(new))
 

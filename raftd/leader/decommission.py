@@ -90,16 +90,12 @@ class Decommissioner:
                     if not node.is_leader or check.is_abandoned(self._abandoned_s):
                         self._checks.pop(key).cancel()
                 names = {name for name, _ in self._checks}
-                stale = [
-                    peer.name
-                    for peer in self._member.state.members
-                    if peer.departing and peer.name not in names
-                ]
+                members = self._member.state.members
+                stale = [peer.name for peer in members if peer.departing and peer.name not in names]
                 if stale and node.is_leader:
                     with suppress(RaftdError):  # retried by the next round or the next leader
-                        await node.propose(
-                            [SetDeparting(name, False) for name in stale], timeout=REQUEST_TIMEOUT_S
-                        )
+                        commands = [SetDeparting(name, False) for name in stale]
+                        await node.propose(commands, timeout=REQUEST_TIMEOUT_S)
         finally:
             for check in self._checks.values():
                 check.cancel()
@@ -159,9 +155,8 @@ class _Check:
 
     async def _hand_off_output(self) -> None:
         member, name, unreachable = self._member, self._name, self._repair.unreachable
-        leaving = next(
-            (peer for peer in members_of(member.state) if peer.name == name and not peer.leaving), None
-        )
+        members = members_of(member.state)
+        leaving = next((peer for peer in members if peer.name == name and not peer.leaving), None)
         if leaving is None or name in unreachable:
             return
         before = member.state.lacking_output.get(name)
@@ -174,9 +169,8 @@ class _Check:
             log.warning("output handoff from %s failed: %s", name, error.message)
             return
         if count != before:
-            await member.node.propose(
-                [CountLackingOutput(name, count, before or 0)], timeout=REQUEST_TIMEOUT_S
-            )
+            command = CountLackingOutput(name, count, before or 0)
+            await member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
 
     async def _replicate_blobs(self) -> None:
         tried: set[str] = set()

@@ -59,9 +59,8 @@ def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
         if not times_ms:
             return None
         latest_ms = times_ms[-1]
-        if (
-            len(times_ms) > MAX_COALESCED
-        ):  # bisect for the first second whose next occurrence is in the future
+        if len(times_ms) > MAX_COALESCED:
+            # Bisect for the first second whose next occurrence is in the future.
             seconds_ms = range(latest_ms, date_ms + 1, 1_000)
             latest_ms += 1_000 * bisect_right(seconds_ms, date_ms, key=next_ms)
         return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)

@@ -87,7 +87,7 @@ class Leadership:
         """When the next full plan is due. Until then, ``plan`` only retracts prefetched tasks."""
         self._is_deferrable = False
         """Whether the next plan only checks leases on an idle cluster, and so need not wake the loop."""
-        self._next_retract_ms = 0
+        self._retract_ms = 0
         self._next_schedule_ms = 0
         member.applier.on_effects(self._on_effects)
 
@@ -118,10 +118,8 @@ class Leadership:
         planned = (
             self._plan(now_ms, cluster_ms) if now_ms >= self._full_plan_ms and not self._in_cooldown else ()
         )
-        is_prefetching = bool(self._member.state.indexes.prefetching)
-        self.next_plan_ms = (
-            min(self._full_plan_ms, self._next_retract_ms) if is_prefetching else self._full_plan_ms
-        )
+        prefetching = bool(self._member.state.indexes.prefetching)
+        self.next_plan_ms = min(self._full_plan_ms, self._retract_ms) if prefetching else self._full_plan_ms
         self.wake_ms = self.next_plan_ms + (IDLE_LEASE_CHECK_MS if self._is_deferrable else 0)
         return (*retractions, *planned)
 
@@ -179,10 +177,8 @@ class Leadership:
         if not self.leases.active or self.last_plan.wasted_probes >= MIN_COOLDOWN_MS * PROBES_PER_COOLDOWN_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
-        observations, now_ms = (
-            Observations(disconnected=self._detached_nodes()),
-            self._member.cluster_clock.now_ms(),
-        )
+        observations = Observations(disconnected=self._detached_nodes())
+        now_ms = self._member.cluster_clock.now_ms()
         extra = tuple(map(self._annotate, place_new_tasks(view, observations, batch, now_ms)))
         self._in_flight.add(extra)
         return extra
@@ -234,9 +230,9 @@ class Leadership:
 
     def _plan_retractions(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state
-        if now_ms < self._next_retract_ms or not state.indexes.prefetching:
+        if now_ms < self._retract_ms or not state.indexes.prefetching:
             return ()
-        self._next_retract_ms = now_ms + RETRACT_CHECK_MS
+        self._retract_ms = now_ms + RETRACT_CHECK_MS
         retractions = plan_retractions(
             state,
             self._prefetcher.run_times,

@@ -61,11 +61,8 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
     yield gauge(
         "raftd_slots_ready", "How many of these slots have a running process.", executor.slots.slots_ready
     )
-    yield gauge(
-        "raftd_executor_attached",
-        "1 if the leader can give tasks to this node.",
-        bool(executor.attach.attached_to),
-    )
+    attached = bool(executor.attach.attached_to)
+    yield gauge("raftd_executor_attached", "1 if the leader can give tasks to this node.", attached)
     running = Counter(attempt.kind for attempt in executor.slots.running() if attempt.started_at_ms)
     capped = cap_kinds(config.kinds, running)
     yield gauges("raftd_running_tasks", "Tasks that run on this node, by kind.", "kind", capped)
@@ -114,11 +111,8 @@ class MemberMetrics:
         yield gauge("raftd_raft_term", "Raft's current term.", status.term)
         yield gauge("raftd_raft_is_leader", "1 if this node leads.", status.role is Role.LEADER)
         yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
-        yield counter(
-            "raftd_raft_elections",
-            "Elections that this node has started.",
-            counts[RaftEventKind.ASKS_FOR_VOTES],
-        )
+        elections = counts[RaftEventKind.ASKS_FOR_VOTES]
+        yield counter("raftd_raft_elections", "Elections that this node has started.", elections)
         yield counter(
             "raftd_raft_leader_changes", "How often this node has learned of a new leader.", leaders
         )
@@ -169,22 +163,12 @@ class MemberMetrics:
         )
 
     def _log(self) -> Iterator[Metric]:
-        yield histograms(
-            "raftd_log_fsync_seconds",
-            "Time to write to the log, with fsync.",
-            "",
-            {"": self.storage.fsyncs_s},
-        )
-        yield counter(
-            "raftd_log_written_bytes",
-            "Bytes written to the log.",
-            self.storage.metrics().bytes_written,
-        )
-        yield gauge(
-            "raftd_disk_full",
-            "1 if this node refuses tasks because its disk is full.",
-            self.member.node.loop.disk_full,
-        )
+        fsyncs_s = {"": self.storage.fsyncs_s}
+        yield histograms("raftd_log_fsync_seconds", "Time to write to the log, with fsync.", "", fsyncs_s)
+        written_bytes = self.storage.metrics().bytes_written
+        yield counter("raftd_log_written_bytes", "Bytes written to the log.", written_bytes)
+        disk_full = self.member.node.loop.disk_full
+        yield gauge("raftd_disk_full", "1 if this node refuses tasks because its disk is full.", disk_full)
         yield gauge(
             "raftd_event_loop_delay_seconds",
             "Longest delay of the event loop in the last 10 to 20 seconds.",

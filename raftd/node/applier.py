@@ -151,13 +151,9 @@ class Applier:
         changes = decode_conf_change(entry.data) if entry.data else ()
         if self._core is None:
             raise RuntimeError("a change of the membership was committed, but the applier has no core")
-        config = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
+        conf = self._core.apply_conf_change(to_core(changes) if changes else LEAVE_JOINT)
         outcome = self.machine.apply_conf_change(
-            entry.index,
-            changes,
-            frozenset(config.voters),
-            frozenset(config.learners),
-            frozenset(config.outgoing),
+            entry.index, changes, frozenset(conf.voters), frozenset(conf.learners), frozenset(conf.outgoing)
         )
         return outcome.effects
 
@@ -228,10 +224,7 @@ class ApplyQueue:
         snapshot = received.announcement.snapshot
         if snapshot.index > self._applier.last_applied:
             self._applier.restore(received.state, snapshot.index, snapshot.term)
-            log.info(
-                "installed snapshot at index %d from store %016x",
-                snapshot.index,
-                received.announcement.sender,
-            )
+            sender = received.announcement.sender
+            log.info("installed snapshot at index %d from store %016x", snapshot.index, sender)
         # Notify the core now: it needs the snapshot's configuration if the next item is a membership change.
         self._raw.applied(snapshot.index)

@@ -25,13 +25,11 @@ SCAN_BATCH_SIZE = 500
 T = TypeVar("T")
 
 
-async def scan_blobs(
-    state: State, predicate: Callable[[BlobRecord], bool]
-) -> AsyncIterator[list[BlobRecord]]:
+async def scan_blobs(state: State, matches: Callable[[BlobRecord], bool]) -> AsyncIterator[list[BlobRecord]]:
     """Yield the currently matching blob records in batches, without monopolizing the event loop."""
     batch: list[BlobRecord] = []
     for chunk in state.blobs.freeze():
-        batch += filter(predicate, chunk.values())
+        batch += filter(matches, chunk.values())
         if len(batch) >= SCAN_BATCH_SIZE:
             yield batch
             batch = []

@@ -164,9 +164,8 @@ class BlobGarbageCollector:
         if (record := state.blob(digest)) is None:
             return False
         # A read error drops a node from the holders, but its replica may still be needed as a repair source.
-        return record.holders in under_replicated(
-            state, live_voters(state, self._member.cluster_clock.now_ms())
-        )
+        now_ms = self._member.cluster_clock.now_ms()
+        return record.holders in under_replicated(state, live_voters(state, now_ms))
 
     async def restore_missing(self) -> None:
         """Refetch this node's missing replicas. On failure, drop it from their holders."""

@@ -104,9 +104,7 @@ class ConsistencyChecker:
             own = StateDigest(index, self._version, digest)
             self._configuration = configuration
             self._add_digest(self._member.local.store_id, own)
-            peers = [
-                store_id for store_id in configuration.members() if store_id != self._member.local.store_id
-            ]
+            peers = [peer for peer in configuration.members() if peer != self._member.local.store_id]
             await asyncio.gather(*[self._exchange(store_id, own) for store_id in peers])
 
     async def _compute(self, chunks: Iterator[bytes]) -> bytes | None:
@@ -154,9 +152,7 @@ class ConsistencyChecker:
             elif store_id not in self.diverged:
                 self.diverged.add(store_id)
                 log.error("state digest mismatch at index %d with store %016x", own.index, store_id)
-        majority = [
-            digest for digest, members in by_digest.items() if has_quorum(self._configuration, members)
-        ]
+        majority = [digest for digest, stores in by_digest.items() if has_quorum(self._configuration, stores)]
         if majority and majority != [own.digest]:
             self._is_halting = True
             asyncio.get_running_loop().call_later(

@@ -11,9 +11,9 @@ from raftd.node.clock import Clock, ClusterClock
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.protocols import MemberClient
 from raftd.node.raft_node import RaftNode
+from raftd.scheduler.state.members import Leader
 from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import LocalNode
-from raftd.transport.leader_discovery import Leader
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -92,10 +92,7 @@ class MembershipMonitor:
         except TimeoutError:
             if not self._rejected_by:
                 voters = ", ".join(self._voters().values())
-                log.warning(
-                    "removed from the cluster; waiting for one of %s to confirm",
-                    voters,
-                )
+                log.warning("removed from the cluster; waiting for one of %s to confirm", voters)
             while not self._rejected_by:
                 await self._next_rejection()
 

@@ -85,9 +85,7 @@ class RaftNode:
             DeadlinePassed: the timeout expired before the entry was appended.
         """
         self._require_leader()
-        if self.loop.disk_full and any(
-            isinstance(command, Submit | SubmitGraph | Retry) for command in commands
-        ):
+        if self.loop.disk_full and any(isinstance(item, Submit | SubmitGraph | Retry) for item in commands):
             raise DiskFull(
                 "the disk of the leader is full",
                 try_="free some space on the disk of the leader; the cluster then accepts submissions again",
@@ -118,9 +116,8 @@ class RaftNode:
             ChangePending: another change is in progress; this one had no effect.
         """
         self._require_leader()
-        change = ProposedChange(
-            tuple(changes), self._event_loop.time() + timeout, self._event_loop.create_future()
-        )
+        deadline = self._event_loop.time() + timeout
+        change = ProposedChange(tuple(changes), deadline, self._event_loop.create_future())
         self.loop.proposer.add_change(change)
         self.loop.wake()
         try:

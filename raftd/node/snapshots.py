@@ -255,15 +255,15 @@ class SnapshotManager:
         self._streams[receiver] = (announcement, self._spawn(self._send(announcement)))
 
     async def _send(self, announcement: InstallSnapshot) -> None:
-        snapshot, receiver = announcement.snapshot, announcement.receiver
+        snapshot, peer = announcement.snapshot, announcement.receiver
         ok = False
         try:
             reader = await _run_shielded(self._to_thread, self._files.open, snapshot)
             try:
-                log.info("sending snapshot at index %d to store %016x", snapshot.index, receiver)
+                log.info("sending snapshot at index %d to store %016x", snapshot.index, peer)
                 await self._transport.send(announcement, self._chunks(reader))
                 ok = True
-                self._backoffs.pop(receiver, None)
+                self._backoffs.pop(peer, None)
             finally:
                 await _run_shielded(self._to_thread, reader.close)
         except CorruptStore as error:
@@ -271,20 +271,17 @@ class SnapshotManager:
             self._host.halt(error)
         except RaftdError as error:
             log.warning(
-                "failed to send snapshot at index %d to store %016x: %s",
-                snapshot.index,
-                receiver,
-                error.message,
+                "failed to send snapshot at index %d to store %016x: %s", snapshot.index, peer, error.message
             )
-            if receiver in self._backoffs:
-                await asyncio.sleep(self._backoffs[receiver].next_delay())
+            if peer in self._backoffs:
+                await asyncio.sleep(self._backoffs[peer].next_delay())
             else:  # retry the first failure immediately
-                self._backoffs[receiver] = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
+                self._backoffs[peer] = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         finally:
-            current = self._streams.get(receiver)
+            current = self._streams.get(peer)
             if current is not None and current[0] is announcement:
-                del self._streams[receiver]
-                self._host.report_snapshot(receiver, ok)
+                del self._streams[peer]
+                self._host.report_snapshot(peer, ok)
 
     async def _chunks(self, reader: SnapshotReader) -> AsyncIterator[bytes]:
         while chunk := await _run_shielded(self._to_thread, reader.read, self._chunk_bytes):
@@ -428,13 +425,8 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
             f"{state.applied_index}",
             try_="keep a copy of the directory, remove this store from the cluster, and let the node join again",
         )
-    return InitialState(
-        state,
-        (snapshot.index, snapshot.term),
-        snapshot.configuration,
-        snapshot,
-        members_of(state),
-    )
+    members = members_of(state)
+    return InitialState(state, (snapshot.index, snapshot.term), snapshot.configuration, snapshot, members)
 
 
 def replay_committed(start: InitialState, entries: Iterable[Entry], commit_index: int) -> InitialState:

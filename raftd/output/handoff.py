@@ -53,9 +53,8 @@ class OutputHandoff:
                     log.warning("cannot hand off task output to %s: %s", voter.name, error)
                     break
                 is_stored.update({key: key not in incomplete for key in keys})
-        yield pb.HandOverLogsResponse(
-            lacking_count=unread_count + sum(needs_replica(output.key) for output in pending)
-        )
+        lacking_count = unread_count + sum(needs_replica(output.key) for output in pending)
+        yield pb.HandOverLogsResponse(lacking_count=lacking_count)
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
         """Send a batch, and return the attempts in it whose replica on the voter is still incomplete."""

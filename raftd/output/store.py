@@ -344,17 +344,13 @@ class CompleteOutput(AttemptOutput):
     are retained. If the client reconnects, lossless buffering resumes from that point.
 
     Args:
-        on_disk: segments recovered after a node restart, which implies that the attempt has finished.
+        stored: segments recovered after a node restart, which implies that the attempt has finished.
     """
 
     __slots__ = ("_confirmed", "_finalized", "_has_client", "_readers", "_released", "_timer", "_waiters")
 
     def __init__(
-        self,
-        store: OutputStore,
-        key: AttemptKey,
-        limit_bytes: int,
-        on_disk: SegmentMap = MappingProxyType({}),
+        self, store: OutputStore, key: AttemptKey, limit_bytes: int, stored: SegmentMap = MappingProxyType({})
     ) -> None:
         super().__init__(store, key, limit_bytes)
         self._confirmed = dict.fromkeys(STREAMS, 0)
@@ -364,13 +360,13 @@ class CompleteOutput(AttemptOutput):
         self._readers = 0
         self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
-        for stream, segments in on_disk.items():
+        for stream, segments in stored.items():
             # The first segment is always retained, so a gap after it covers acknowledged output.
             if len(segments) > 1 and segments[1].start > segments[0].end:
                 self._confirmed[stream] = segments[1].start
             self._writers[stream] = SegmentWriter(partial(store.path, key, stream), limit_bytes, segments)
             self._writers[stream].retain_from(self._confirmed[stream])
-        self.ended = bool(on_disk)
+        self.ended = bool(stored)
         self._start_client_timer()
 
     @property

@@ -186,15 +186,9 @@ def _sign(
     issuer = x509.load_pem_x509_certificate(signer.certificate).subject
     names = x509.SubjectAlternativeName([x509.DNSName(name) for name in subject.names])
     usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+    common_name = _common_name(store_name(subject.store_id))
     certificate = (
-        _builder(
-            _common_name(store_name(subject.store_id)),
-            issuer,
-            _load_public(public),
-            key.public_key(),
-            not_before,
-            not_after,
-        )
+        _builder(common_name, issuer, _load_public(public), key.public_key(), not_before, not_after)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(usage, critical=False)
         .add_extension(names, critical=False)

@@ -215,9 +215,8 @@ class BlobsService(MemberService, BlobsServicer):
         """Stream a group of local replicas to a peer; see blobs.proto."""
         _check_group(request.digests)
         local = self._member.blobs.local
-        async with aclosing(
-            local.send(await local.load(request.digests), current_principal().node)
-        ) as chunks:
+        blobs = await local.load(request.digests)
+        async with aclosing(local.send(blobs, current_principal().node)) as chunks:
             async for chunk in chunks:
                 yield encode_piece(chunk)
 
@@ -237,10 +236,8 @@ class BlobsService(MemberService, BlobsServicer):
         now_s = asyncio.get_running_loop().time
 
         def frame_bytes() -> int:
-            return min(
-                sizer.frame_bytes(now_s()),
-                max(MIN_FRAME_BYTES, DOWNLOAD_BUDGET_BYTES // self._download_count),
-            )
+            share_bytes = DOWNLOAD_BUDGET_BYTES // self._download_count
+            return min(sizer.frame_bytes(now_s()), max(MIN_FRAME_BYTES, share_bytes))
 
         self._download_count += 1
         try:

@@ -130,7 +130,7 @@ class Forwarder:
                         # ``local`` implements the same gRPC method, so the response types match.
                         return cast("Response", await self._forward(request, context, leader))
                     except RpcFailed as failed:
-                        self._check_failure(
+                        self._on_failure(
                             failed, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
                         )
                         if isinstance(cast("object", context), LocalContext):
@@ -209,9 +209,7 @@ class Forwarder:
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
 
-    def _check_failure(
-        self, failed: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool
-    ) -> None:
+    def _on_failure(self, failed: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool) -> None:
         """Raise if the leader did not handle the RPC, or rejects this node altogether.
 
         Return normally for an application error, such as an unknown task.

@@ -325,11 +325,8 @@ class Interpreter:
             if launch.runtime.packages:
                 from raftd.tasks.package_versions import compare  # lazy: slow to import
 
-                compare(
-                    launch.runtime.packages,
-                    os.environ["RAFTD_NODE"],
-                    in_project=self._project_dir is not None,
-                )
+                in_project = self._project_dir is not None
+                compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
 
     def _describe_failure(self, error: BaseException, violation: str) -> tuple[str, bytes]:
         """Return the failure reason and result for an exception. Print the traceback unless it is ``TaskFailed``."""

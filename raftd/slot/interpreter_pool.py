@@ -43,15 +43,7 @@ MAX_IDLE = 16
 LOW_MEMORY_FRACTION = 0.1
 """When less than this fraction of system memory is available, a slot keeps only one idle interpreter."""
 
-_STARTUP_VARIABLES = (
-    b"LD_",
-    b"DYLD_",
-    b"GLIBC_",
-    b"MALLOC_",
-    b"PYTHONIOENCODING",
-    b"PYTHONMALLOC",
-    b"PYTHONUTF8",
-)
+_STARTUP_VARS = (b"LD_", b"DYLD_", b"GLIBC_", b"MALLOC_", b"PYTHONIOENCODING", b"PYTHONMALLOC", b"PYTHONUTF8")
 """Prefixes of variables that are read only at process startup."""
 
 _LOCALE_VARIABLES = (b"LANG", b"LC_", b"LOCPATH", b"PYTHONUTF8", b"PYTHONCOERCECLOCALE")
@@ -392,7 +384,7 @@ def _hash_seed(launch: Launch) -> str:
 
 
 def _startup_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    return {name: value for name, value in env.items() if name.startswith(_STARTUP_VARIABLES)}
+    return {name: value for name, value in env.items() if name.startswith(_STARTUP_VARS)}
 
 
 def _open_submitter_pidfd(launch: Launch) -> int:

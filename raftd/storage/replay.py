@@ -261,11 +261,8 @@ def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
     numbers = [parsed[0] for name in names if (parsed := parse_segment_name(name)) is not None]
     for sequence, (name, number) in enumerate(zip(names, numbers, strict=True), numbers[0]):
         if number != sequence:
-            raise CorruptStore(
-                f"{directory}/{name}",
-                0,
-                f"a segment is missing or duplicated: this should be number {sequence}",
-            )
+            detail = f"a segment is missing or duplicated: this should be number {sequence}"
+            raise CorruptStore(f"{directory}/{name}", 0, detail)
     return numbers[0], [f"{directory}/{name}" for name in names]
 
 

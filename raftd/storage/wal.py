@@ -180,13 +180,7 @@ class Wal:
     """An open write-ahead log. Use ``open_log`` to create one. Not thread-safe; every method may block."""
 
     def __init__(
-        self,
-        fs: FileSystem,
-        directory: str,
-        scan: LogScan,
-        file: File,
-        segment_bytes: int,
-        mark: EndMark,
+        self, fs: FileSystem, directory: str, scan: LogScan, file: File, segment_bytes: int, mark: EndMark
     ) -> None:
         tail, recovered = scan.tail, scan.recovered
         self._fs = fs

@@ -20,7 +20,7 @@ from contextlib import aclosing
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.errors import RaftdError, StoreRemoved
-from raftd.scheduler.state.members import Member
+from raftd.scheduler.state.members import Leader, Member
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import MemberReport
 
@@ -32,9 +32,6 @@ NO_LEADER_TIMEOUT_S = 1.0
 INITIAL_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 0.5
 """The maximum backoff between passes over the member list."""
-
-Leader = tuple[str, str]
-"""A leader's name and address."""
 
 
 class LeaderDiscovery:

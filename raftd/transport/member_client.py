@@ -185,9 +185,8 @@ async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerato
     """
     keys = client.local.tls.keys
     async with await client.open_connected(remote) as channel:
-        call = AdminStub(channel).WatchMembers(
-            admin_pb2.WatchMembersRequest(), metadata=client.metadata(remote)
-        )
+        request = admin_pb2.WatchMembersRequest()
+        call = AdminStub(channel).WatchMembers(request, metadata=client.metadata(remote))
         try:
             async for response in call:
                 client.local.tls.check_keys(*keys)

@@ -111,8 +111,8 @@ MUTANTS = (
         "a recovery is refused only if the voters can elect a leader",
         Edit(
             RECOVERING,
-            "if has_quorum(configuration, usable):",
-            "if len(usable) > len(configuration.voters) // 2:",
+            "if has_quorum(config, usable):",
+            "if len(usable) > len(config.voters) // 2:",
         ),
         RECOVERING_TESTS,
     ),
@@ -121,7 +121,7 @@ MUTANTS = (
         "a recovery is refused only if the committed voters can elect a leader",
         Edit(
             RECOVERING,
-            "_apply(fs, stores, merged, commit_index)",
+            "_apply(fs, stores, merged, commit)",
             "_apply(fs, stores, merged, merged.last.index)",
         ),
         RECOVERING_TESTS,

@@ -296,7 +296,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/scheduler/state/replicated.py",
-                "state.token_counter = head.counters.token",
+                "state.token_counter = counters.token",
                 "state.token_counter = 0",
             ),
         ),
@@ -394,9 +394,8 @@ MUTANTS = (
         (
             Edit(
                 NODE_SNAPSHOTS,
-                "        snapshot.configuration,\n        snapshot,\n",
-                "        Configuration(tuple(member.store_id for member in state.genesis.members)),\n"
-                "        snapshot,\n",
+                "snapshot.configuration, snapshot, members)",
+                "Configuration(tuple(member.store_id for member in state.genesis.members)), snapshot, members)",
             ),
         ),
         checks=WHERE,

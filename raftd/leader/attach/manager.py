@@ -86,10 +86,8 @@ class SessionManager:
         return None if heard_ms is None else self._member.clock.monotonic_ms() - heard_ms
 
     def _is_responsive(self, name: str) -> bool:
-        silence_ms = self.silence_ms(name)
-        return (
-            name in self._sessions and silence_ms is not None and silence_ms < 2 * self._leases.heartbeat_ms
-        )
+        silent_ms = self.silence_ms(name)
+        return name in self._sessions and silent_ms is not None and silent_ms < 2 * self._leases.heartbeat_ms
 
     def heard_ms(self, node: Node) -> int:
         """Return the cluster time of the last Attach or Raft message from a node, or 0 if there was none."""
@@ -204,12 +202,10 @@ class SessionManager:
             raise NoLeader("this node does not lead")
         self._admission.admit(hello)
         session = Session(hello)
-        previous = self._sessions.get(hello.name)
-        session.previous_heard_ms = (
-            self._heard_ms.get(hello.name) if previous is None else previous.last_heard_ms
-        )
-        if previous is not None:
-            previous.close(Unavailable("the executor has opened another stream"))
+        old = self._sessions.get(hello.name)
+        session.previous_heard_ms = self._heard_ms.get(hello.name) if old is None else old.last_heard_ms
+        if old is not None:
+            old.close(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
         if hello.left_ms:
             session.ends_at_ms = self._member.cluster_clock.now_ms() + min(hello.left_ms, MAX_DURATION_MS)
@@ -258,11 +254,9 @@ class SessionManager:
     def _assignment(self, session: Session, task: Task) -> Assignment:
         assignment = session.assignment(task)
         node = self._member.state.nodes.get(session.hello.name) if assignment.memory_bytes else None
-        return (
-            assignment
-            if node is None
-            else replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)
-        )
+        if node is None:
+            return assignment
+        return replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream closes."""

@@ -94,9 +94,7 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
     )
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
     classes = (WaitingClass(examples[cls], count, reasons[cls]) for cls, count in counts.items())
-    feasible = {
-        cls: counts[cls] for cls in sorted(counts, key=_packing_order, reverse=True) if not reasons[cls]
-    }
+    feasible = {cls: counts[cls] for cls in sorted(counts, key=_pack_order, reverse=True) if not reasons[cls]}
     headroom = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
     workers = 0
     while workers < MAX_WORKERS and _pack_node(node, feasible, headroom):
@@ -104,7 +102,7 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
     return Demand(tuple(islice(classes, MAX_CLASSES)), workers)
 
 
-def _packing_order(cls: TaskClass) -> tuple[int, int, int]:
+def _pack_order(cls: TaskClass) -> tuple[int, int, int]:
     """Return the size key for packing largest first, so that small tasks fill the gaps."""
     needs = cls.needs or Needs()
     return needs.milli_gpus, cls.slots, needs.memory_mib

@@ -124,14 +124,8 @@ def _eta_ms(state: State, job: Job, now_ms: int) -> int | None:
     finished = job.succeeded + job.failed + job.cancelled
     first = state.tasks.get(job.first_task_id)
     started_ms = first.attempts[0].occupied_at_ms if first is not None and first.attempts else 0
-    if (
-        not finished
-        or not job.kind
-        or job.stopping
-        or not started_ms
-        or job.finished_at_ms
-        or _is_paused(state, job)
-    ):
+    has_progress = finished and started_ms
+    if not has_progress or not job.kind or job.stopping or job.finished_at_ms or _is_paused(state, job):
         return None
     done = finished + job.running / 2
     return round((now_ms - started_ms) * (job.total + job.retrying - done) / done)

@@ -52,9 +52,8 @@ def resolve_pairwise(
         if isinstance(resolution, Rejection):
             return resolution
         tasks.append((task, resolution))
-    specs = list(
-        dict.fromkeys([task[0] for task, _ in tasks])
-    )  # specs differ if their inputs refer to partners
+    # Specs differ if their inputs refer to partners.
+    specs = list(dict.fromkeys([task[0] for task, _ in tasks]))
     rejection = validate_queue_bytes(state, specs, array_bytes(array, spec, state.settings))
     return rejection or validate_named_limits(state, specs) or tasks
 

@@ -82,12 +82,10 @@ def record_holders(
     """
     old = state.blob(ref.digest)
     ref = old.ref if old else ref
-    merged = _durable_holders(state, {*(old.holders if old else ()), *holders})
+    names = _durable_holders(state, {*(old.holders if old else ()), *holders})
     is_payload = is_payload and (old is None or old.is_payload)
-    state.put_blob(
-        BlobRecord(ref, merged, state.cluster_time_ms, is_payload, old.last_removed if old else "")
-    )
-    return merged
+    state.put_blob(BlobRecord(ref, names, state.cluster_time_ms, is_payload, old.last_removed if old else ""))
+    return names
 
 
 def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
@@ -122,11 +120,8 @@ def is_lost(state: State, digest: str) -> bool:
 
 def is_missing_from_backup(state: State, digest: str) -> bool:
     """Return whether a referenced blob was missing from the backup that this cluster was restored from."""
-    return (
-        state.epoch > FIRST_EPOCH
-        and state.blob(digest) is None
-        and blob_key(digest) in state.indexes.blob_refcounts
-    )
+    is_restored = state.epoch > FIRST_EPOCH
+    return is_restored and state.blob(digest) is None and blob_key(digest) in state.indexes.blob_refcounts
 
 
 def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:

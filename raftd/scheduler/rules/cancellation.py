@@ -89,11 +89,8 @@ def mark_stopping(ctx: ApplyContext, command: MarkStopping) -> Reply:
     if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:
         return Rejection("rejected", f"t{task.id} does not wait for its slot any more", retryable=True)
     if command.reason is StopReason.TIMED_OUT and task.state is TaskState.RESERVED:
-        return Rejection(
-            "rejected",
-            f"t{task.id} still waits for its slot, so its run timeout has not begun",
-            retryable=True,
-        )
+        message = f"t{task.id} still waits for its slot, so its run timeout has not begun"
+        return Rejection("rejected", message, retryable=True)
     _request_stop(ctx, task, command.reason, stored_strings.STOP_REASONS[command.reason])
     return Marked(task.id)
 

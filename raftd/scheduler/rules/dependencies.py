@@ -89,10 +89,7 @@ def validate_edges(state: State, count: int) -> Rejection | None:
             f"the tasks have {count} dependencies in total, the limit is {MAX_EDGES}",
             "submit one task that has these dependencies, and let the other tasks depend only on it",
         )
-    unmet, limit = (
-        len(state.indexes.dependents),
-        _UNMET_PER_TASK * state.settings.max_queue,
-    )
+    unmet, limit = len(state.indexes.dependents), _UNMET_PER_TASK * state.settings.max_queue
     if count and unmet + count > limit:
         return Rejection(
             "queue_full",
@@ -129,11 +126,8 @@ def resolve_dependencies(
                     f"there are no files of {name}: it does not exist, or its record was deleted",
                     "raftctl task list",
                 )
-            return Rejection(
-                code,
-                f"the task depends on {name}, which does not exist",
-                "leave out dependencies that have ended",
-            )
+            hint = "leave out dependencies that have ended"
+            return Rejection(code, f"the task depends on {name}, which does not exist", hint)
         if isinstance(target, Task) and target.spec.cron:
             return Rejection(
                 "invalid_request",

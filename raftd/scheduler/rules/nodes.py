@@ -259,11 +259,8 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
     if node is None:
         return _not_found(ctx.state, command.name)
     if ctx.state.member(node.store_id) is not None:
-        return Rejection(
-            "rejected",
-            f"node {node.name} is a member of the cluster",
-            f"raftctl node remove {node.name}",
-        )
+        hint = f"raftctl node remove {node.name}"
+        return Rejection("rejected", f"node {node.name} is a member of the cluster", hint)
     if command.force:
         ctx.state.removed_stores |= {node.store_id}
     elif node.health is not Health.LOST:
@@ -299,11 +296,8 @@ def _update(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
 
 def _not_found(state: State, name: str) -> Rejection:
     known = ", ".join(sorted(state.nodes)) or "none yet"
-    return Rejection(
-        "node_not_found",
-        f"no node {name[:MAX_TEXT_CHARS]!r} has registered",
-        f"the nodes are: {known[:1_000]}",
-    )
+    hint = f"the nodes are: {known[:1_000]}"
+    return Rejection("node_not_found", f"no node {name[:MAX_TEXT_CHARS]!r} has registered", hint)
 
 
 def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:

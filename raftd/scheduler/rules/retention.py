@@ -67,9 +67,8 @@ def _expire(state: State, budget: int) -> int:
 def _evict_over_count(state: State, budget: int) -> None:
     indexes, settings = state.indexes, state.settings
     if indexes.finished_count > settings.tasks_kept:
-        for _, keys in sorted(
-            indexes.finished_by_owner.items()
-        ):  # dict order differs after loading a snapshot
+        # Sorted, because dict order differs after loading a snapshot.
+        for _, keys in sorted(indexes.finished_by_owner.items()):
             for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
                 evict_task(state, state.tasks[key_task_id(key)])
                 budget -= 1

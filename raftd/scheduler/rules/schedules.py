@@ -105,9 +105,8 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedu
     added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
     ctx.state.next_task_id += 1
     if existing:
-        finish_pending(
-            ctx, existing[0], TaskState.CANCELLED, stored_strings.SCHEDULE_REPLACED.format(id=added.id)
-        )
+        reason = stored_strings.SCHEDULE_REPLACED.format(id=added.id)
+        finish_pending(ctx, existing[0], TaskState.CANCELLED, reason)
 
 
 def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejection | None:

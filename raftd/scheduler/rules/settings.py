@@ -101,11 +101,8 @@ def use_format(ctx: ApplyContext, command: UseFormat) -> Reply:
 def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | None:
     bounds = SETTING_RANGES.get(name)
     if bounds is None:
-        return Rejection(
-            "invalid_request",
-            f"there is no setting {name[:64]!r}",
-            f"the settings are: {', '.join(SETTING_RANGES)}",
-        )
+        hint = f"the settings are: {', '.join(SETTING_RANGES)}"
+        return Rejection("invalid_request", f"there is no setting {name[:64]!r}", hint)
     if not bounds.minimum <= value <= bounds.maximum:
         return Rejection(
             "invalid_request", f"{name} {value} is not within {bounds.minimum} to {bounds.maximum}"

@@ -328,25 +328,23 @@ def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resoluti
 
 def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence[Resolution]) -> Accepted:
     state = ctx.state
-    first_task_id, count = state.next_task_id, len(command.tasks)
+    first_id, count = state.next_task_id, len(command.tasks)
     job_id = add_job(
-        ctx, command.tasks[0].spec.owner, command.name, "", command.max_failures, first_task_id, count
+        ctx, command.tasks[0].spec.owner, command.name, "", command.max_failures, first_id, count
     )
-    state.next_task_id = first_task_id + count
+    state.next_task_id = first_id + count
     # Intern specs and dependency tuples, so that equal ones share memory.
     added = []
     for offset, (task, resolution) in enumerate(zip(command.tasks, resolutions, strict=True)):
         _record_payload(state, task.spec, command.payload_holders)
-        internal = tuple(
-            [Dependency(first_task_id + edge.position, False, edge.condition) for edge in task.after]
-        )
+        internal = tuple([Dependency(first_id + edge.position, False, edge.condition) for edge in task.after])
         after = merge_duplicates((*resolution.unmet, *internal))
         added.append(
             add_task(
                 ctx,
-                ctx.intern(with_task_ids(task.spec, first_task_id)),
+                ctx.intern(with_task_ids(task.spec, first_id)),
                 command.request_id,
-                first_task_id + offset,
+                first_id + offset,
                 job_id,
                 after=ctx.intern(after),
             )
@@ -355,7 +353,7 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
         if resolution.cancel_reason:
             finish_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
         ctx.finished += resolution.finished
-    return record_request(ctx, command, first_task_id, count, job_id)
+    return record_request(ctx, command, first_id, count, job_id)
 
 
 def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:

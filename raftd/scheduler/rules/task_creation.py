@@ -179,10 +179,7 @@ def add_array(
     )
     limit = min(max_running or count, count)
     added: list[Task] = []
-    for positions, deps in (
-        (range(limit), after),
-        (range(limit, count), (*after, job_throttle(job_id))),
-    ):
+    for positions, deps in ((range(limit), after), (range(limit, count), (*after, job_throttle(job_id)))):
         if positions:
             added += _add_range(ctx, request_id, spec, state.jobs[job_id], array, positions, deps)
     state.next_task_id = first_task_id + array.size
@@ -209,9 +206,7 @@ def add_resolved(
         state.next_task_id += 1
         if resolution.cancel_reason:
             finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
-    ctx.finished += {
-        (type(dep), dep.id): dep for _, resolution in tasks for dep in resolution.finished
-    }.values()
+    ctx.finished += {(type(dep), dep.id): dep for _, result in tasks for dep in result.finished}.values()
 
 
 def _add_range(

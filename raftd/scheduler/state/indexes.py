@@ -412,9 +412,8 @@ class Indexes:
     def find_dependents(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
         """Return the sorted ids of a task's or job's pending dependents, or of its ``revivable`` ones."""
         low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
-        return [
-            key_task_id(key) for key in (self.revivable if revivable else self.dependents).between(low, high)
-        ]
+        keys = self.revivable if revivable else self.dependents
+        return [key_task_id(key) for key in keys.between(low, high)]
 
     def has_dependents(self, job: Job) -> bool:
         """Return whether a job has external dependents.

@@ -6,6 +6,9 @@ from enum import IntEnum
 
 from raftd.scheduler.state.model import NodeRole, Record
 
+Leader = tuple[str, str]
+"""A leader's name and address."""
+
 FIRST_EPOCH = 1
 """The epoch of a newly bootstrapped cluster. Restoring from a backup increases it."""
 

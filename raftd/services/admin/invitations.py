@@ -105,9 +105,8 @@ class InvitationMixin(MemberService):
 
     def _admits(self, principal: Principal, store_id: int) -> bool:
         state = self._member.state
-        return state.admits(
-            principal.invitation, state.node_by_store(store_id), self._member.cluster_clock.now_ms()
-        )
+        node = state.node_by_store(store_id)
+        return state.admits(principal.invitation, node, self._member.cluster_clock.now_ms())
 
 
 def _check_token(worker: Principal, text: str) -> None:

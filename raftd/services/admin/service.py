@@ -202,10 +202,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     ) -> pb.RemoveMemberResponse:
         """Remove a member permanently; see admin.proto."""
         index = await self._member.membership.remove(
-            request.name,
-            force=request.force,
-            timeout=remaining_s(context),
-            by=current_principal().user,
+            request.name, force=request.force, timeout=remaining_s(context), by=current_principal().user
         )
         return pb.RemoveMemberResponse(index=index)
 
@@ -287,9 +284,8 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             raise InvalidRequest(
                 "the request contains no settings", try_=f"the settings are: {', '.join(SETTING_RANGES)}"
             )
-        await self._execute(
-            SetSettings(tuple(sorted(request.changes.items())), current_principal().user), context
-        )
+        changes = tuple(sorted(request.changes.items()))
+        await self._execute(SetSettings(changes, current_principal().user), context)
         state = self._member.state
         return pb.SetSettingsResponse(index=state.applied_index, settings=_encode_settings(state.settings))
 
@@ -327,9 +323,8 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def _record_backup(
         self, request: pb.RecordBackupRequest, context: Context
     ) -> pb.RecordBackupResponse:
-        await self._execute(
-            RecordBackup(check_name("the node", request.node), current_principal().user), context
-        )
+        node = check_name("the node", request.node)
+        await self._execute(RecordBackup(node, current_principal().user), context)
         return pb.RecordBackupResponse()
 
     @rpc_handler

@@ -71,9 +71,8 @@ class SigningKeys:
 
     def sign_worker(self, public: bytes, invitation: str) -> bytes:
         """Issue a worker certificate for a public key and an invitation id."""
-        subject = CertificateSubject(
-            derive_store_id(public), None, invitation, self._member.state.applied_index
-        )
+        store_id = derive_store_id(public)
+        subject = CertificateSubject(store_id, None, invitation, self._member.state.applied_index)
         return _issue(self._member.config, self.active, public, subject)
 
     async def renew_identity(self) -> None:
@@ -121,11 +120,9 @@ class SigningKeys:
             )
         # Write the new token only once the new key signs; by then, all members accept it.
         token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)
+        certificates = keys.certificate.decode()
         updated = replace(
-            content,
-            token=token,
-            signing_key=keys.key.decode(),
-            signing_certificates=keys.certificate.decode(),
+            content, token=token, signing_key=keys.key.decode(), signing_certificates=certificates
         )
         try:
             join_file.write(path, updated, replace=True)

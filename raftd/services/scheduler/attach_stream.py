@@ -24,17 +24,14 @@ async def serve_executor(
     The protocol assumes reliable delivery, so an injected partition breaks the stream instead of dropping messages.
     """
     peer = current_principal()
+    is_worker = peer.role is AccessRole.WORKER
     partition_message = f"the network between {peer.node} and the leader is cut"
 
     async def incoming() -> AsyncIterator[AttachUp]:
         async for request in requests:
             if member.faults.drops_from(peer.node):
                 raise PeerUnreachable(partition_message)
-            if (
-                peer.role is AccessRole.WORKER
-                and request.HasField("hello")
-                and request.hello.role != "worker"
-            ):
+            if is_worker and request.HasField("hello") and request.hello.role != "worker":
                 raise InvalidRequest(f"{peer.node} has the certificate of a worker, but claims another role")
             if len(request.ended) > MAX_PER_MESSAGE:  # decoding 100,000 results would stall the leader
                 raise InvalidRequest(f"{peer.node} reports more than {MAX_PER_MESSAGE} ends in one message")

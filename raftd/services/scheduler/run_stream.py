@@ -138,9 +138,8 @@ class RunStream:
         """
         if request_id:
             error = TaskNotFound(f"{task_id} was accepted before, and its record has been deleted")
-            self.send_replies(
-                [pb.SubmitReply(request_id=request_id, refusal=encode_rejection(to_rejection(error)))]
-            )
+            rejection = encode_rejection(to_rejection(error))
+            self.send_replies([pb.SubmitReply(request_id=request_id, refusal=rejection)])
         else:
             self._missing.append(task_id)
             self._has_output.set()

@@ -181,9 +181,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         for names in filter(None, (tasks, *jobs)):
             try:
                 replies = await self._member.node.propose(
-                    [batch[name] for name in names],
-                    timeout=remaining_s(context),
-                    size_bytes=64 * len(names),
+                    [batch[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
                 )
             except RaftdError as error:
                 if not results:
@@ -281,9 +279,8 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
             task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
             newest_first=request.newest_first,
         )
-        tasks, truncated = encode_page(
-            map(ownership.redact, page.tasks), PAGE_BYTES, self._member.state.dates
-        )
+        redacted = map(ownership.redact, page.tasks)
+        tasks, truncated = encode_page(redacted, PAGE_BYTES, self._member.state.dates)
         next_after = tasks[-1].task_id if truncated else f"t{page.next_after}" if page.next_after else ""
         return pb.ListResponse(
             tasks=tasks, next_page_token=next_after, read=self._view.read_info(request.options.stale)

@@ -251,14 +251,11 @@ class SubmissionHandler(MemberService):
         return Schedule(date_ms, next_date_ms, invitation, submitted_by=principal.user, submitted_on=node)
 
     async def _build_response(
-        self,
-        early_replies: list[pb.SubmitReply | None],
-        submits: list[commands.Submit],
-        replies: Sequence[Reply],
+        self, early: list[pb.SubmitReply | None], submits: list[commands.Submit], replies: Sequence[Reply]
     ) -> pb.SubmitResponse:
         results = iter(zip(submits, replies, strict=True))
         response = pb.SubmitResponse()
-        for early_reply in early_replies:
+        for early_reply in early:
             await self._maybe_yield()
             if early_reply is not None:
                 response.replies.append(early_reply)

@@ -42,7 +42,7 @@ class WatchFanout:
         If an entry's changes span several responses, ``next_index`` stays at that entry, so a reconnecting client
         receives the whole entry again.
         """
-        changes, is_restricted = page.changes, ownership.is_restricted()
+        changes, restricted = page.changes, ownership.is_restricted()
         if ALL_CHANGES not in topics:
             changes = tuple([change for change in changes if not topics.isdisjoint(change_topics(change))])
         data, gap = bytearray(), page.gap
@@ -50,10 +50,8 @@ class WatchFanout:
             if len(data) >= WATCH_BYTES:
                 yield _response(data, change.index, gap)
                 data, gap = bytearray(), False
-            is_hidden = (
-                is_restricted and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
-            )
-            data += (self._cache.get((id(change), is_hidden)) or self._encode(change, is_hidden, dates))[1]
+            hidden = restricted and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
+            data += (self._cache.get((id(change), hidden)) or self._encode(change, hidden, dates))[1]
         if data or gap:
             yield _response(data, page.next_index, gap)
 

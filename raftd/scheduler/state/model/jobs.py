@@ -167,8 +167,8 @@ class Job(Record):
         stopping: the job was cancelled or hit ``max_failures``, so its pending tasks will not start.
         forgotten: the number of evicted tasks. The other counters still include them.
         max_running: the concurrency limit (``rules.dependencies``); 0 for none.
-        uncreated: trailing tasks of a large array that are not yet materialized (``rules.task_creation``). They count as
-            pending or, if the job is ``stopping`` and will never create them, as cancelled.
+        uncreated: trailing tasks of a large array that are not yet materialized (``rules.task_creation``). They count
+            as pending or, if the job is ``stopping`` and will never create them, as cancelled.
         returned: output files of evicted tasks, retained for downstream tasks until the job finishes.
         usage: the total resource usage of finished attempts; None if none was measured.
         retrying, repaired: the number of failed or cancelled tasks whose retry is unfinished, or has succeeded. Reused
