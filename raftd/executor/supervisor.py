@@ -54,7 +54,7 @@ _LAYOUT = struct.Struct("!BBHIIxxxxq")
 
 MESSAGE_BYTES = _LAYOUT.size
 
-FD_COUNT = 5
+FDS_COUNT = 5
 """The number of file descriptors passed with ``SPAWNED``, in ``supervisor_client.SlotPipes`` field order."""
 
 _QUEUE_TYPE = socket.SOCK_SEQPACKET if syscalls.LINUX else socket.SOCK_DGRAM  # macOS has no SOCK_SEQPACKET

@@ -23,7 +23,7 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import FD_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.slot import syscalls
 
 log = logging.getLogger(__name__)
@@ -245,7 +245,7 @@ class SupervisorClient:
         assert self._sock is not None
         while True:
             try:
-                data, fds, _, _ = socket.recv_fds(self._sock, MESSAGE_BYTES - len(self._inbox), FD_COUNT)
+                data, fds, _, _ = socket.recv_fds(self._sock, MESSAGE_BYTES - len(self._inbox), FDS_COUNT)
             except BlockingIOError:
                 return
             except ConnectionError:
@@ -270,7 +270,7 @@ class SupervisorClient:
             self._ready.set()
             self._listener.on_ready()
         elif message.op is Op.SPAWNED:
-            if len(fds) < FD_COUNT:
+            if len(fds) < FDS_COUNT:
                 self._replace_unreachable(message, fds)
                 return
             sock, stdout, stderr, *queue = fds

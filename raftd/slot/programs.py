@@ -148,7 +148,7 @@ class ProgramRunner:
             logs: output redirections.
         """
         request, children = launch.request, self._children
-        limits = request.limits
+        limits, roots = request.limits, children.task_roots
         extra_env = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
         env = launch.env_in(str(directory)) | extra_env
         path = search_path(env)
@@ -177,9 +177,7 @@ class ProgramRunner:
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
-                usage = usage_monitor(
-                    limits, request.memory_bytes, children.task_roots, lambda: children.cpu_ms
-                )
+                usage = usage_monitor(limits, request.memory_bytes, roots, lambda: children.cpu_ms)
                 violation = self._wait_for_exit(child.pid, usage, logs)
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers

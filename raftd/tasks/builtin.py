@@ -53,7 +53,7 @@ def _check_noop(args: Sequence[str]) -> None:
 
 
 def _check_sleep(args: Sequence[str]) -> None:
-    _parse_seconds(args)
+    _parse_duration_s(args)
 
 
 def _check_shell(args: Sequence[str]) -> None:
@@ -76,7 +76,7 @@ def _check_shell(args: Sequence[str]) -> None:
         raise InvalidArguments("shell: an argument contains a NUL character")
 
 
-def _parse_seconds(args: Sequence[str]) -> float:
+def _parse_duration_s(args: Sequence[str]) -> float:
     if len(args) != 1:
         raise InvalidArguments(
             f"sleep takes one argument, a number of seconds, got {len(args)}", try_="raftctl submit sleep 2.5"
@@ -113,7 +113,7 @@ def sleep(ctx: TaskContext, args: Args) -> None:
       raftctl submit sleep 2.5
       raftctl submit sleep {} --array 1-10
     """
-    total_s = _parse_seconds(args)
+    total_s = _parse_duration_s(args)
     deadline = time.monotonic() + total_s
     while (remaining_s := deadline - time.monotonic()) > 0:
         time.sleep(min(remaining_s, PROGRESS_INTERVAL_S))

@@ -21,7 +21,7 @@ import pytest
 
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor, supervisor_client
-from raftd.executor.supervisor import FD_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
@@ -338,7 +338,7 @@ async def test_slot_without_descriptors_is_replaced(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(supervisor_client, "_RESTART_MAX_S", 0.1)
     monkeypatch.setattr(socket, "recv_fds", receive_fewer)
     async with Rig(tmp_path) as rig:
-        assert len(lost) == FD_COUNT - 1
+        assert len(lost) == FDS_COUNT - 1
         assert (await rig.run(assignment(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
