@@ -26,7 +26,7 @@ SECTIONS = {
     "leader._handle_heartbeat_reply": "Paper §5.2",
     "leader._handle_append_reply": "Paper §5.3",
     "leader.handle_reply": "Paper §7",
-    "core._answer_stale": "Paper §5.1",
+    "core._reject_stale": "Paper §5.1",
     "core._enter_term": "Paper §5.1",
     "core._step": "Paper §5.1",
     "leader.tick": "Paper §5.2",
@@ -185,7 +185,7 @@ def _refusal(seen: Observed, old: Node, new: Node) -> Iterator[str]:
 def _reaction(seen: Observed, message: Packet, old: Node, new: Node) -> Iterator[str]:
     sent = seen.sent(new.id)
     refuses = any(packet.ok is False for packet in sent)
-    if "core._answer_stale" in seen.called:
+    if "core._reject_stale" in seen.called:
         yield f"{'refuses' if refuses else 'ignores this'} because it is already in term {new.term}"
     elif "election.handle_request_vote" in seen.called:
         if not refuses:

@@ -26,7 +26,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
-from raftd.app.credentials import member_node
+from raftd.app.credentials import load_member
 from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig, parse_member
 from raftd.security.join_file import JoinFile
@@ -50,17 +50,17 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
     identity = Identity(int(join_file.cluster_id, 16), join_file.store_id, join_file.name)
     reported: set[str] = set()
 
-    def check(remote: RemoteNode, start: Start, others: Sequence[RemoteNode]) -> None:
+    def check(remote: RemoteNode, start: Start, peers: Sequence[RemoteNode]) -> None:
         if start.incarnation:
             raise LostStore(
                 config.data_dir, identity.name, f"{remote.name} knows start {start.incarnation} of this node"
             )
-        present = {member.store_id for member in others}
-        removed = [member.name for member in members if member.store_id not in present]
-        if present and removed:  # a peer that has just started reports no members yet
+        peer_ids = {member.store_id for member in peers}
+        removed = [member.name for member in members if member.store_id not in peer_ids]
+        if peer_ids and removed:  # a peer that has just started reports no members yet
             raise LostStore(config.data_dir, identity.name, f"the cluster has replaced {', '.join(removed)}")
 
-    def report(missing: Mapping[str, str]) -> None:
+    def log_missing(missing: Mapping[str, str]) -> None:
         nonlocal reported
         if missing and missing.keys() != reported:
             reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
@@ -69,10 +69,10 @@ async def confirm_first_start(config: NodeConfig, join_file: JoinFile) -> None:
 
     await poll_members(
         config,
-        member_node(config, identity),
+        load_member(config, identity),
         members,
         latest=lambda _: Start(),
         reason="waits until all members of the new cluster are up",
         check=check,
-        on_missing=report,
+        on_missing=log_missing,
     )

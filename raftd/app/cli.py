@@ -92,15 +92,15 @@ class _RunCommand(TyperCommand):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        declared = {}
+        options = {}
         for position, setting in enumerate(SETTINGS.values()):
-            kind = bool if setting.type is bool else list[str] if setting.repeatable else str
+            annotation = bool if setting.type is bool else list[str] if setting.repeatable else str
             is_hidden = position >= COMMON_SETTINGS
             option = typer.Option(
                 None, setting.option, metavar=setting.forms[0], help=setting.help, hidden=is_hidden
             )
-            declared[setting.name] = kind | None, option
-        self.params += build_options(declared)
+            options[setting.name] = annotation | None, option
+        self.params += build_options(options)
 
     def invoke(self, ctx: Any) -> Any:
         ctx.obj = {name: ctx.params.pop(name) for name in SETTINGS}

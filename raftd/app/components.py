@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Seque
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
-from raftd.app.credentials import client_variables, member_node, worker_node
+from raftd.app.credentials import build_client_env, load_member, load_worker
 from raftd.base.capacity import gpu_variable
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 SERVER_GRACE_S = 1.0
 
-Fatal = Callable[[BaseException], None]
+FatalHandler = Callable[[BaseException], None]
 """Fatal error handler, callable from any thread. It must abort the process before anything else is acknowledged."""
 
 
@@ -54,14 +54,16 @@ class NodeComponents:
         exit_stack: stops running components in reverse start order, even if some of them fail to stop.
     """
 
-    def __init__(self, config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal) -> None:
+    def __init__(
+        self, config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: FatalHandler
+    ) -> None:
         identity = directory.identity
         self.config = config
         self.directory = directory
         self.fatal = fatal
         self.exit_stack = AsyncExitStack()
         self.started_at_ms = time.time_ns() // 1_000_000
-        self.local = (worker_node if identity.worker else member_node)(config, identity, directory.start)
+        self.local = (load_worker if identity.worker else load_member)(config, identity, directory.start)
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
         self.registry.check_allowed(self._allow)
@@ -86,7 +88,7 @@ class NodeComponents:
                 role=role,
                 kinds=self.registry.offered(self._allow),
                 stall_timeouts_ms=self.registry.stall_timeouts_ms(),
-                client_variables=client_variables(config, local),
+                client_variables=build_client_env(config, local),
                 gpu_variable=gpu_variable(),
             ),
             incarnation=self.directory.incarnation,
@@ -146,7 +148,9 @@ class NodeComponents:
         self.spawn(replicator.run())
         return replicator
 
-    async def run_tasks(self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def start_executor(
+        self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         """Start running tasks. See ``Executor.stop`` for ``leave``."""
         grace_ms = max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS)
         self.exit_stack.push_async_callback(executor.stop, grace_ms, leave)

@@ -49,14 +49,14 @@ MAX_SLEEP_S = 3600.0
 JOIN_TIMEOUT_MS = 30_000
 
 
-def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
+def load_member(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
     """Return a member's network identity, with a freshly issued certificate.
 
     Args:
         start: a random id for this process start, or 0 if peers need not detect restarts.
     """
     cluster_id, store_id = identity.cluster_id, identity.store_id
-    join_file = read_member_file(config, cluster_id)
+    join_file = reload_join_file(config, cluster_id)
     keys = join_file.signer
     tls = TlsConfig(keys.certificate, create_identity(config, keys, CertificateSubject(store_id, cluster_id)))
     tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
@@ -64,7 +64,7 @@ def member_node(config: NodeConfig, identity: Identity, start: int = 0) -> Local
     return LocalNode(cluster_id, store_id, identity.name, tls, tokens, config.address, start)
 
 
-def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
+def load_worker(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
     """Return a worker's network identity, using the credentials stored by ``accept_invitation``."""
     path = str(config.data_dir)
     return LocalNode(
@@ -77,7 +77,7 @@ def worker_node(config: NodeConfig, identity: Identity, start: int) -> LocalNode
     )
 
 
-def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
+def reload_join_file(config: NodeConfig, cluster_id: int) -> JoinFile:
     """Reload a member's join file, which may have been replaced while the member waited for its peers."""
     join_file = read(config.join_file)
     if not join_file.signer.belongs_to(cluster_id):
@@ -88,7 +88,7 @@ def read_member_file(config: NodeConfig, cluster_id: int) -> JoinFile:
     return join_file
 
 
-def client_variables(config: NodeConfig, local: LocalNode) -> dict[str, str]:
+def build_client_env(config: NodeConfig, local: LocalNode) -> dict[str, str]:
     """Return the environment that lets tasks on this node connect to the cluster.
 
     It holds the node's store id and address, and the path of the trust bundle. The store id allows a task to connect to
@@ -140,7 +140,7 @@ async def _join(data_dir: str, pem: bytes, invitation: JoinFile, tls: TlsConfig)
     )
 
 
-async def renew_worker(data_dir: str, client: PeerClient, members: Sequence[Member], token: str) -> None:
+async def renew_cert(data_dir: str, client: PeerClient, members: Sequence[Member], token: str) -> None:
     """Renew a worker's certificate, trying each member in order. ``token`` is the worker's invitation token."""
     tls = client.local.tls
     if len(tls.keys) == 1:

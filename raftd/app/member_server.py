@@ -8,8 +8,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raftd.app.components import Fatal, NodeComponents
-from raftd.app.credentials import read_member_file, renewal_loop
+from raftd.app.components import FatalHandler, NodeComponents
+from raftd.app.credentials import reload_join_file, renewal_loop
 from raftd.backup.create import BackupCreator
 from raftd.base.config import NodeConfig, parse_member
 from raftd.blobs.cluster import ClusterBlobs
@@ -78,10 +78,10 @@ class MemberServer:
         UnknownFormat: a newer version wrote the data directory.
     """
 
-    def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: Fatal) -> None:
+    def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: FatalHandler) -> None:
         self._config = config
         self._directory = directory
-        self._should_hand_over = True
+        self._should_step_down = True
         self._common = common = NodeComponents(config, directory, fatal)
         self._initial = load_initial_state(directory)
         self._machine = StateMachine(self._initial.state)
@@ -138,7 +138,7 @@ class MemberServer:
 
     def _create_serving_member(self, member: MemberContext) -> ServingMember:
         config, common = self._config, self._common
-        join_file = read_member_file(config, member.local.cluster_id)
+        join_file = reload_join_file(config, member.local.cluster_id)
         refresh = partial(member.node.read_barrier, timeout=REQUEST_TIMEOUT_S)
         sender = SnapshotSender(common.client, self._incarnation, member.members.remote)
         return ServingMember(
@@ -212,7 +212,7 @@ class MemberServer:
                 BlobRepairer(member).run(),
                 BlobGarbageCollector(member, self._blob_service.write_barrier).run(),
                 member.consistency.run(),
-                member.consistency.propose(),
+                member.consistency.propose_checks(),
                 network.probe_relocated(moved, lambda: not member.node.leader),
                 network.probe_peers_while(lambda: not member.node.leader),
                 renewal_loop(member.local.tls, member.signing_keys.renew_identity),
@@ -221,8 +221,8 @@ class MemberServer:
             member.output_replicas.load()
             await common.serve(self._rpc, member.executor, member.members.all)
             # Stop the executor before transferring leadership, so that it can still report to this node.
-            stack.push_async_callback(self._hand_over)
-            await common.run_tasks(member.executor)
+            stack.push_async_callback(self._step_down)
+            await common.start_executor(member.executor)
             if self._config.metrics:
                 from raftd.monitoring.metrics import MemberMetrics  # slow to import
 
@@ -248,11 +248,11 @@ class MemberServer:
         Args:
             hand_over: whether a leader should transfer leadership first.
         """
-        self._should_hand_over = hand_over
+        self._should_step_down = hand_over
         await self._common.stop()
 
-    async def _hand_over(self) -> None:
-        if self._should_hand_over:
+    async def _step_down(self) -> None:
+        if self._should_step_down:
             await self.member.membership.step_down(TRANSFER_TIMEOUT_S)
 
     async def _close_storage(self) -> None:
@@ -290,6 +290,6 @@ class MemberServer:
 
     def _node_name(self, store_id: int) -> str:
         """Return a store's node name, falling back to the data directory until the log has been applied."""
-        known = {member.store_id: member.name for member in self._initial.members}
-        known[self._common.local.store_id] = self._common.local.name
-        return self._members.name_of(store_id) or known.get(store_id, "")
+        names = {member.store_id: member.name for member in self._initial.members}
+        names[self._common.local.store_id] = self._common.local.name
+        return self._members.name_of(store_id) or names.get(store_id, "")

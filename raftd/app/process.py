@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from raftd.app import worker_defaults
 from raftd.app.bootstrap import open_member, open_worker
-from raftd.app.components import Fatal
+from raftd.app.components import FatalHandler
 from raftd.app.startup_retry import wait_for_network
 from raftd.base import capacity, last_error
 from raftd.base.config import NodeConfig
@@ -100,7 +100,7 @@ def serve(config: NodeConfig, join_file: JoinFile, *, moved: bool = False) -> in
 async def _serve_worker(base: NodeConfig, join_file: JoinFile, moved: bool) -> None:
     """Run a worker, retrying if it loses the race for its ports or its name to another worker."""
     signals = _Signals()  # install the handlers before there is a directory to clean up
-    name, ends_ms = base.name, worker_defaults.ends_ms(base)
+    name, ends_ms = base.name, worker_defaults.deadline_ms(base)
     until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), ends_ms or math.inf)
     network = asyncio.ensure_future(wait_for_network(base, join_file, until_ms))
     if await _wait_or_cancel(network, signals.first):
@@ -143,8 +143,8 @@ def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION} | labels)
 
 
-def build(
-    config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: Fatal
+def build_server(
+    config: NodeConfig, directory: DataDirectory | WorkerDirectory, fatal: FatalHandler
 ) -> MemberServer | WorkerServer:
     """Build a member or a worker without starting it."""
     # Import lazily: the member's services would slow down worker startup.
@@ -197,7 +197,7 @@ async def _serve(
             handler.formatter.node = directory.identity.name
     gc.freeze()
     try:
-        server = build(config, directory, partial(abort_process, config.error_file))
+        server = build_server(config, directory, partial(abort_process, config.error_file))
     except BaseException:
         directory.close()
         raise

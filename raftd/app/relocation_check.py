@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 
-from raftd.app.credentials import member_node
+from raftd.app.credentials import load_member
 from raftd.app.rollback_check import poll_members
 from raftd.base.config import NodeConfig
 from raftd.errors import Remedy
@@ -32,7 +32,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
         ConfigError: the listen address cannot be bound.
     """
     identity = directory.identity
-    local = member_node(config, identity)
+    local = load_member(config, identity)
     recovered = directory.recovered
     replayed = replay_committed(load_initial_state(directory), recovered.entries, recovered.hard_state.commit)
     registered = registered_incarnations(recovered.entries)
@@ -40,8 +40,8 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
 
     def latest(store_id: int) -> Start:
         start = directory.starts.latest(store_id)
-        known = [node.incarnation for node in replayed.state.nodes.values() if node.store_id == store_id]
-        return Start(max(start.incarnation, registered.get(store_id, 0), *known), start.number)
+        recorded = [node.incarnation for node in replayed.state.nodes.values() if node.store_id == store_id]
+        return Start(max(start.incarnation, registered.get(store_id, 0), *recorded), start.number)
 
     def record_missing(reasons: Mapping[str, str]) -> None:
         nonlocal missing
@@ -58,7 +58,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
                 removed_stores=replayed.state.removed_stores,
                 latest=latest,
                 reason="waits until the other members have confirmed its copied data directory",
-                check=lambda remote, known, _: _check_not_stale(directory, remote, known),
+                check=lambda remote, start, _: _check_not_stale(directory, remote, start),
                 on_missing=record_missing,
             )
     except TimeoutError:
@@ -72,9 +72,9 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
         ) from None
 
 
-def _check_not_stale(directory: DataDirectory, remote: RemoteNode, known: Start) -> None:
+def _check_not_stale(directory: DataDirectory, remote: RemoteNode, start: Start) -> None:
     """Raise ``UnconfirmedCopy`` if a member has seen a start that is missing from the copy."""
-    if directory.starts.predates(known):
+    if directory.starts.predates(start):
         raise UnconfirmedCopy(
             f"{directory.path} is an old copy of the data directory of {directory.identity.name}: the copy was made "
             f"after start {directory.incarnation} of this store, and lacks a start that {remote.name} knows. So votes "

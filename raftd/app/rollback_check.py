@@ -55,14 +55,14 @@ async def poll_members(
         ConfigError: the listen address cannot be bound.
         StoreRemoved: this store was removed from the cluster.
     """
-    known = {peer.store_id: peer for peer in members}
+    peers = {peer.store_id: peer for peer in members}
     addresses = {store: addr for _, store, addr in (parse_member("peers", peer) for peer in config.peers)}
     addresses[local.store_id] = config.address
     removed = set(removed_stores)
     confirmed: set[int] = set()
 
     def not_ready() -> WaitsForMembers:
-        missing = ", ".join(peer.name for store, peer in known.items() if store not in confirmed | removed)
+        missing = ", ".join(peer.name for store, peer in peers.items() if store not in confirmed | removed)
         return WaitsForMembers(
             f"{local.name} {reason}; missing: {missing or 'none'}",
             try_=f"start {missing or 'them'}, and check that the members can reach each other's ports",
@@ -70,13 +70,13 @@ async def poll_members(
 
     faults = FaultTable(local.name, config.cuts_file)
     server = StartupServer(
-        config.listen, local, faults, latest, lambda: tuple(known.values()), removed, not_ready
+        config.listen, local, faults, latest, lambda: tuple(peers.values()), removed, not_ready
     )
     client = PeerClient(local, faults)
     delay_s = _INITIAL_DELAY_S
     await server.start()
     try:
-        while pending := [peer for store_id, peer in known.items() if store_id not in confirmed | removed]:
+        while pending := [peer for store_id, peer in peers.items() if store_id not in confirmed | removed]:
             reasons: dict[str, str] = {}
             for peer in pending:
                 remote = RemoteNode(peer.name, peer.store_id, addresses.get(peer.store_id, peer.address))
@@ -90,7 +90,7 @@ async def poll_members(
                     check(remote, Start(report.incarnation, report.start), report.members)
                     confirmed.add(peer.store_id)
                     removed |= report.removed_stores
-                    known |= {new.store_id: new for new in report.members if new.store_id not in known}
+                    peers |= {node.store_id: node for node in report.members if node.store_id not in peers}
             on_missing(reasons)
             await asyncio.sleep(delay_s if reasons else 0)
             delay_s = min(1.3 * delay_s, _MAX_DELAY_S)

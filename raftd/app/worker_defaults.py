@@ -66,8 +66,8 @@ def _temporary_directory() -> Iterator[Path]:
     prefix = f"raftd-{socket.gethostname()}_worker_"
     with ExitStack() as stack:
         try:
-            for old in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
-                _remove_if_unused(old)
+            for path in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
+                _remove_if_unused(path)
             directory = Path(tempfile.mkdtemp(prefix=prefix))
             stack.callback(remove_tree, directory)
             stack.callback(take_lock(RealFileSystem(), str(directory)).release)
@@ -88,8 +88,8 @@ def _remove_if_unused(directory: Path) -> None:
 
 def _free_address(preferred: str) -> str:
     """Return ``preferred`` if both its ports are free, or else the same host with a free pair of ports."""
-    host, first = split_address(preferred)
-    for port in (first, *random.sample(FALLBACK_PORTS, 100)):
+    host, first_port = split_address(preferred)
+    for port in (first_port, *random.sample(FALLBACK_PORTS, 100)):
         if not _is_in_use(host, port) and not _is_in_use(host, node_port(port)):
             return f"{preferred.rpartition(':')[0]}:{port}"
     return preferred
@@ -104,11 +104,11 @@ def _is_in_use(host: str, port: int) -> bool:
     return False
 
 
-def ends_ms(config: NodeConfig) -> int:
+def deadline_ms(config: NodeConfig) -> int:
     """Return the worker's deadline: the earlier of ``--time-limit`` and the Slurm time limit, or 0 for none."""
     deadlines = [boottime_ms() + config.time_limit] if config.time_limit else []
-    if (left_s := _slurm_remaining_s()) is not None:
-        deadlines.append(boottime_ms() + 1000 * max(0, left_s - SLURM_MARGIN_S))
+    if (remaining_s := _slurm_remaining_s()) is not None:
+        deadlines.append(boottime_ms() + 1000 * max(0, remaining_s - SLURM_MARGIN_S))
     return min(deadlines, default=0)
 
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftd.app.components import Fatal, NodeComponents
-from raftd.app.credentials import accept_invitation, renew_worker, renewal_loop
+from raftd.app.components import FatalHandler, NodeComponents
+from raftd.app.credentials import accept_invitation, renew_cert, renewal_loop
 from raftd.base.backoff import until_next_multiple_s
 from raftd.base.config import NodeConfig
 from raftd.base.durations import format_duration
@@ -58,12 +58,12 @@ class WorkerServer:
         StorageError: a file in the data directory is unreadable.
     """
 
-    def __init__(self, config: NodeConfig, directory: WorkerDirectory, fatal: Fatal) -> None:
+    def __init__(self, config: NodeConfig, directory: WorkerDirectory, fatal: FatalHandler) -> None:
         self._config = config
         self._directory = directory
         loop = asyncio.get_running_loop()
         self._failure: asyncio.Future[str] = loop.create_future()
-        self._hand_over = True
+        self._should_release_lease = True
 
         def fail(error: BaseException) -> None:
             loop.call_soon_threadsafe(self._fail, error)
@@ -74,7 +74,7 @@ class WorkerServer:
         """The invitation token behind the current certificate. The join file's token may change later."""
         self._keys_rotated = asyncio.Event()
         self.members = LeaderDiscovery(
-            partial(watch_members, common.client), self._addresses, directory.nodes(), directory.save_nodes
+            partial(watch_members, common.client), self._load_seeds, directory.nodes(), directory.save_nodes
         )
         peers = GrpcPeerBlobs(common.client, self.members.remote)
         catalog = RemoteDirectory(self.members, peers)
@@ -107,7 +107,7 @@ class WorkerServer:
                 WorkerGarbageCollector(common.blobs, self.executor.slots.tokens).run(),
             )
             self._replicator = await common.serve(self._rpc, self.executor, self.members.members)
-            await common.run_tasks(self.executor, self._leave)
+            await common.start_executor(self.executor, self._leave)
             if self._config.metrics:
                 common.serve_metrics(self.executor)
 
@@ -135,8 +135,8 @@ class WorkerServer:
             self._failure.set_exception(error)
 
     async def _wait_for_deadline(self) -> str:
-        while (left_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # suspend pauses timers
-            await asyncio.sleep(min(left_ms / 1000, until_next_multiple_s(POLL_S)))
+        while (wait_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # suspend pauses timers
+            await asyncio.sleep(min(wait_ms / 1000, until_next_multiple_s(POLL_S)))
         return "time limit reached"
 
     async def _wait_until_idle(self) -> str:
@@ -172,7 +172,7 @@ class WorkerServer:
             await self._drain_output()
         else:
             await self._replicator.finish()
-        if self._hand_over:
+        if self._should_release_lease:
             await self.executor.release_lease()
 
     async def _drain_output(self) -> None:
@@ -192,7 +192,7 @@ class WorkerServer:
         """Whether ``raftctl run`` still needs output from this worker."""
         return any(output.is_awaited for output in self.executor.logs.unread)
 
-    def _addresses(self) -> Sequence[str]:
+    def _load_seeds(self) -> Sequence[str]:
         """Reload the join file and return its addresses. Leader discovery calls this when a member fails.
 
         If all members change address simultaneously, an updated join file is the only way to find them.
@@ -218,7 +218,7 @@ class WorkerServer:
             self._keys_rotated.clear()
 
     async def _renew_certificate(self) -> None:
-        await renew_worker(self._directory.path, self._common.client, self.members.members(), self._token)
+        await renew_cert(self._directory.path, self._common.client, self.members.members(), self._token)
 
     async def stop(self, *, hand_over: bool = True) -> None:
         """Stop all components in bounded time, reporting interrupted attempts if the leader is reachable.
@@ -226,5 +226,5 @@ class WorkerServer:
         Args:
             hand_over: False during a cluster-wide shutdown, when there is no leader to wait for.
         """
-        self._hand_over = hand_over
+        self._should_release_lease = hand_over
         await self._common.stop()

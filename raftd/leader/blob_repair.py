@@ -87,9 +87,9 @@ class RepairPass:
 
     async def _replicate(self, group: Sequence[BlobRecord]) -> None:
         # Try existing holders first, since they only need a local read. Rotate by digest to spread new replicas.
-        first = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
+        offset = blob_key(group[0].ref.digest) % max(len(self._nodes), 1)
         nodes = sorted(
-            (*self._nodes[first:], *self._nodes[:first]), key=lambda name: name not in group[0].holders
+            (*self._nodes[offset:], *self._nodes[:offset]), key=lambda name: name not in group[0].holders
         )
         # Fall back to the remaining holders, so that any that lost their replica are dropped from the record.
         for name in dict.fromkeys((*nodes, *group[0].holders)):
@@ -115,7 +115,7 @@ class RepairPass:
             )
         for blob in stored:
             if names := self._unverified.get(blob.ref.digest):
-                self._unverified[blob.ref.digest] = tuple(other for other in names if other != name)
+                self._unverified[blob.ref.digest] = tuple(holder for holder in names if holder != name)
 
     def reason(self, digest: str) -> str:
         """Return why a blob is still under-replicated."""
@@ -133,13 +133,13 @@ class BlobRepairer:
         self,
         member: MemberContext,
         *,
-        check_s: float = CHECK_INTERVAL_S,
+        interval_s: float = CHECK_INTERVAL_S,
         max_backoff_s: float = MAX_BACKOFF_S,
         lost_after_ms: int = blob_replication.LOST_AFTER_MS,
     ) -> None:
         self._member = member
         self._directory = member.blobs.directory
-        self._check_s = check_s
+        self._interval_s = interval_s
         self._backoff = ExponentialBackoff(max_backoff_s / 32, max_backoff_s)
         self._lost_after_ms = lost_after_ms
         self._tried: set[int] = set()
@@ -150,27 +150,27 @@ class BlobRepairer:
     async def run(self) -> None:
         """Repair blobs whenever this node is the leader, until cancelled."""
         loop = asyncio.get_running_loop()
-        last_up: list[str] = []
+        last_live: list[str] = []
         retry_at_s = 0.0
         while True:
             is_leader = self._member.node.is_leader
-            up = list(filter(self._directory.is_up, self._directory.voters())) if is_leader else []
-            if up != last_up:
+            live = list(filter(self._directory.is_up, self._directory.voters())) if is_leader else []
+            if live != last_live:
                 self._backoff.reset()
-            if up != last_up or loop.time() >= retry_at_s:
+            if live != last_live or loop.time() >= retry_at_s:
                 self._tried, self._inputs = set(), set()
-                last_up, retry_at_s = up, loop.time() + self._backoff.next_delay()
+                last_live, retry_at_s = live, loop.time() + self._backoff.next_delay()
             if is_leader:
                 with suppress(RaftdError):  # lost leadership or quorum
-                    await self._broadcast_inputs(up)
+                    await self._broadcast_inputs(live)
                     await self._repair_new()
-            await asyncio.sleep(until_next_multiple_s(self._check_s))
+            await asyncio.sleep(until_next_multiple_s(self._interval_s))
 
     async def _broadcast_inputs(self, voters: Sequence[str]) -> None:
         """Replicate the small inputs added since the last check to all given voters."""
-        before, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
+        previous, self._inputs = self._inputs, set(self._member.state.indexes.inputs.digests)
         repair = self._new_pass(voters, len(voters))
-        records = filter(None, map(self._directory.record, sorted(self._inputs - before)))
+        records = filter(None, map(self._directory.record, sorted(self._inputs - previous)))
         if pending := [blob for blob in records if is_small(blob.ref) and repair.needs_replicas(blob)]:
             await repair.run(pending)
 
@@ -183,21 +183,21 @@ class BlobRepairer:
         def under_replicated() -> set[int]:
             return set().union(*blob_replication.under_replicated(member.state, voters).values())
 
-        before = under_replicated()
-        if not (new := before - self._tried):
-            self._tried = before
+        degraded = under_replicated()
+        if not (new_keys := degraded - self._tried):
+            self._tried = degraded
             return
         remaining = blob_replication.remaining_voters(member.state)
         repair = self._new_pass(voters, blob_replication.quorum_size(remaining))
-        async for records in scan_blobs(member.state, lambda blob: blob_key(blob.ref.digest) in new):
+        async for records in scan_blobs(member.state, lambda blob: blob_key(blob.ref.digest) in new_keys):
             await repair.run(records)
-        self._tried = before & under_replicated()
-        if failed := new & self._tried:
+        self._tried = degraded & under_replicated()
+        if failed := new_keys & self._tried:
             digest = f"{min(failed):064x}"
             reason = repair.reason(digest)
             log.warning("%d blobs are under-replicated, such as %s: %s", len(failed), digest[:12], reason)
         else:
-            log.info("repaired %d under-replicated blobs", len(new))
+            log.info("repaired %d under-replicated blobs", len(new_keys))
 
     def _new_pass(self, nodes: Sequence[str], target_count: int) -> RepairPass:
         repair = RepairPass(self._member, nodes, target_count, {})

@@ -28,7 +28,7 @@ from raftd.errors import InvalidChange, NotLeader, RaftdError
 from raftd.leader.blob_repair import CHECK_INTERVAL_S, RepairPass
 from raftd.node.blob_directory import REQUEST_TIMEOUT_S, scan_blobs
 from raftd.node.member_context import MemberContext
-from raftd.node.member_directory import members_of
+from raftd.node.member_directory import list_members
 from raftd.scheduler.reads.blob_replication import quorum_size, remaining_voters
 from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
 from raftd.scheduler.state.model import BlobRecord
@@ -57,11 +57,15 @@ class Decommissioner:
     """Runs decommissioning checks on the leader."""
 
     def __init__(
-        self, member: MemberContext, *, check_s: float = CHECK_INTERVAL_S, abandoned_s: float = IDLE_TIMEOUT_S
+        self,
+        member: MemberContext,
+        *,
+        interval_s: float = CHECK_INTERVAL_S,
+        idle_timeout_s: float = IDLE_TIMEOUT_S,
     ) -> None:
         self._member = member
-        self._check_s = check_s
-        self._abandoned_s = abandoned_s
+        self._interval_s = interval_s
+        self._idle_timeout_s = idle_timeout_s
         self._checks: dict[tuple[str, str], _Check] = {}
 
     async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
@@ -77,7 +81,7 @@ class Decommissioner:
         """
         check = self._checks.get((name, successor))
         if check is None:
-            check = self._checks[name, successor] = _Check(self._member, name, successor, self._check_s)
+            check = self._checks[name, successor] = _Check(self._member, name, successor, self._interval_s)
         return await check.wait(wait_s)
 
     async def run(self) -> None:
@@ -85,9 +89,9 @@ class Decommissioner:
         node = self._member.node
         try:
             while True:
-                await asyncio.sleep(until_next_multiple_s(self._check_s))
+                await asyncio.sleep(until_next_multiple_s(self._interval_s))
                 for key, check in list(self._checks.items()):
-                    if not node.is_leader or check.is_abandoned(self._abandoned_s):
+                    if not node.is_leader or check.is_abandoned(self._idle_timeout_s):
                         self._checks.pop(key).cancel()
                 names = {name for name, _ in self._checks}
                 members = self._member.state.members
@@ -155,21 +159,21 @@ class _Check:
 
     async def _hand_off_output(self) -> None:
         member, name, unreachable = self._member, self._name, self._repair.unreachable
-        members = members_of(member.state)
+        members = list_members(member.state)
         leaving = next((peer for peer in members if peer.name == name and not peer.leaving), None)
         if leaving is None or name in unreachable:
             return
-        before = member.state.lacking_output.get(name)
+        old_count = member.state.lacking_output.get(name)
         voters = [peer for peer in self._voters if peer not in unreachable]
         try:
             count = await member.client.hand_off_output(
-                leaving.remote, voters, quorum_size(self._voters), is_repeated=before is not None
+                leaving.remote, voters, quorum_size(self._voters), is_repeated=old_count is not None
             )
         except RaftdError as error:
             log.warning("output handoff from %s failed: %s", name, error.message)
             return
-        if count != before:
-            command = CountLackingOutput(name, count, before or 0)
+        if count != old_count:
+            command = CountLackingOutput(name, count, old_count or 0)
             await member.node.propose([command], timeout=REQUEST_TIMEOUT_S)
 
     async def _replicate_blobs(self) -> None:
@@ -177,7 +181,7 @@ class _Check:
         failed: set[str] = set()
         was_unreachable: set[str] = set()
         while True:
-            last = self._repair
+            last_pass = self._repair
             await self._find_pending()
             if not self._pending and not await self._recover_unrecorded():
                 return
@@ -187,7 +191,7 @@ class _Check:
             was_unreachable = set(self._repair.unreachable)
             if exhausted := sorted(digests & failed):
                 if self._is_member():
-                    raise self._unsafe_removal_error(exhausted, last)
+                    raise self._unsafe_removal_error(exhausted, last_pass)
                 return
             # Try each blob twice, in case a node is still starting.
             failed, tried = digests & tried, digests
@@ -255,10 +259,10 @@ class _Check:
 
     def _unsafe_removal_error(self, digests: Sequence[str], repair: RepairPass) -> InvalidChange:
         name = self._name
-        listed = ", ".join(digest[:12] for digest in digests[:MAX_LISTED_BLOBS]) + ", ..." * (
+        examples = ", ".join(digest[:12] for digest in digests[:MAX_LISTED_BLOBS]) + ", ..." * (
             len(digests) > MAX_LISTED_BLOBS
         )
-        blobs = f"{len(digests)} of its blobs ({listed})"
+        blobs = f"{len(digests)} of its blobs ({examples})"
         force = f"raftctl node {f'replace {name} {self._successor}' if self._successor else f'remove {name}'} --force"
         if name in repair.unreachable:
             return InvalidChange(

@@ -19,32 +19,32 @@ _FIRE_COST = 20
 
 
 def due_commands(
-    state: State, date_ms: int, now_ms: int, in_flight: AbstractSet[int]
+    state: State, wall_ms: int, now_ms: int, in_flight: AbstractSet[int]
 ) -> Iterator[Fire | Cancel]:
     """Yield the commands that are due. The work per call is bounded, and later calls yield the rest.
 
     Args:
-        date_ms: the leader's wall-clock time.
+        wall_ms: the leader's wall-clock time.
         now_ms: cluster time.
         in_flight: the schedules with an unapplied command.
     """
-    invitations, is_held, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_COALESCED
+    invitations, is_paused, budget = state.valid_invitations(now_ms), state.awaits_uncordon, MAX_COALESCED
     for task, schedule in state.schedules():
         if task.id in in_flight or budget <= 0:
             continue
-        is_due = schedule.next_date_ms <= date_ms and not is_held and not has_active_run(state, schedule)
+        is_due = schedule.next_date_ms <= wall_ms and not is_paused and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
             yield Cancel(task.id, reason=f"the invitation of {task.spec.owner} has ended")
-        elif (is_due or _is_ahead(schedule, date_ms)) and (command := _fire_command(task, schedule, date_ms)):
+        elif (is_due or _is_ahead(schedule, wall_ms)) and (command := _fire_command(task, schedule, wall_ms)):
             budget -= _FIRE_COST + command.merged
             yield command
 
 
-def _is_ahead(schedule: Schedule, date_ms: int) -> bool:
-    return schedule.last_date_ms > date_ms + MAX_CLOCK_SKEW_MS
+def _is_ahead(schedule: Schedule, wall_ms: int) -> bool:
+    return schedule.last_date_ms > wall_ms + MAX_CLOCK_SKEW_MS
 
 
-def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
+def _fire_command(task: Task, schedule: Schedule, wall_ms: int) -> Fire | None:
     """Return a schedule's Fire command, or None if it is not due under this leader's time zone rules."""
     cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
 
@@ -52,17 +52,17 @@ def _fire_command(task: Task, schedule: Schedule, date_ms: int) -> Fire | None:
         return next(fire_times(cron, zone, after_ms))
 
     try:
-        if _is_ahead(schedule, date_ms):
-            return Fire(task.id, last_ms, date_ms, next_ms(date_ms), is_reset=True)
-        elapsed = takewhile(lambda time_ms: time_ms <= date_ms, fire_times(cron, zone, last_ms))
+        if _is_ahead(schedule, wall_ms):
+            return Fire(task.id, last_ms, wall_ms, next_ms(wall_ms), is_reset=True)
+        elapsed = takewhile(lambda time_ms: time_ms <= wall_ms, fire_times(cron, zone, last_ms))
         times_ms = list(islice(elapsed, MAX_COALESCED + 1))
         if not times_ms:
             return None
         latest_ms = times_ms[-1]
         if len(times_ms) > MAX_COALESCED:
             # Bisect for the first second whose next occurrence is in the future.
-            seconds_ms = range(latest_ms, date_ms + 1, 1_000)
-            latest_ms += 1_000 * bisect_right(seconds_ms, date_ms, key=next_ms)
+            seconds_ms = range(latest_ms, wall_ms + 1, 1_000)
+            latest_ms += 1_000 * bisect_right(seconds_ms, wall_ms, key=next_ms)
         return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)
     except InvalidRequest as error:
         return Fire(task.id, last_ms, error=f"the leader cannot read this schedule: {error.message}")

@@ -128,22 +128,22 @@ class Leadership:
         indexes = state.indexes
         expired_clients = self._clients.expired(indexes.clients, now_ms, state.settings.client_timeout_ms)
         expired = self.leases.expired(now_ms)
-        newest = 0 if state.format == FORMAT else self.sessions.newest_format()
+        max_format = 0 if state.format == FORMAT else self.sessions.newest_format()
         excluded = frozenset(state.nodes) if self._pause_count else self._detached_nodes()
-        observations = Observations(expired, excluded, expired_clients, newest)
+        observations = Observations(expired, excluded, expired_clients, max_format)
         view = PlanningView(state, self._in_flight, self._prefetcher, self.last_plan)
         commands = tuple(map(self._annotate, plan(view, observations, cluster_ms)))
         if (cooldown_ms := self.last_plan.wasted_probes // PROBES_PER_COOLDOWN_MS) >= MIN_COOLDOWN_MS:
             self._in_cooldown = True
             asyncio.get_running_loop().call_later(min(cooldown_ms, LEASE_CHECK_MS) / 1000, self._end_cooldown)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
-        if (first := indexes.schedules.first) is not None:
-            date_ms = self._member.cluster_clock.date_ms()
-            is_idle = is_idle and key_order(first) > date_ms + 3 * IDLE_LEASE_CHECK_MS
+        if (next_key := indexes.schedules.first) is not None:
+            wall_ms = self._member.cluster_clock.date_ms()
+            is_idle = is_idle and key_order(next_key) > wall_ms + 3 * IDLE_LEASE_CHECK_MS
             if now_ms >= self._next_schedule_ms:
                 self._next_schedule_ms = now_ms + SCHEDULE_CHECK_MS
                 busy = self._in_flight.firing | self._in_flight.stopping
-                commands += tuple(due_schedules.due_commands(state, date_ms, cluster_ms, busy))
+                commands += tuple(due_schedules.due_commands(state, wall_ms, cluster_ms, busy))
         self._full_plan_ms = now_ms + (IDLE_LEASE_CHECK_MS if is_idle else LEASE_CHECK_MS)
         wakeup_ms = next_wakeup_ms(state, cluster_ms)
         self._is_deferrable = is_idle and wakeup_ms is None
@@ -152,7 +152,7 @@ class Leadership:
         self._in_flight.add(commands)
         for command in commands:
             if isinstance(command, NodeLost):
-                self.leases.give_up(command)
+                self.leases.revoke(command)
         return commands
 
     def _end_cooldown(self) -> None:

@@ -23,20 +23,20 @@ class ClientLeases:
     """
 
     def __init__(self) -> None:
-        self._heard_ms: dict[str, int] = {}
+        self._renewed_ms: dict[str, int] = {}
 
     def renew(self, client: str, now_ms: int) -> None:
         """Record a keepalive."""
-        self._heard_ms[client] = now_ms
+        self._renewed_ms[client] = now_ms
 
     def stalled(self, stall_ms: int) -> None:
         """Extend all leases by an event loop stall, during which keepalives may have gone unread."""
-        self._heard_ms = {client: heard_ms + stall_ms for client, heard_ms in self._heard_ms.items()}
+        self._renewed_ms = {client: at_ms + stall_ms for client, at_ms in self._renewed_ms.items()}
 
     def expired(self, clients: Iterable[str], now_ms: int, timeout_ms: int) -> tuple[str, ...]:
         """Return the clients that have timed out, and stop tracking those not in ``clients``."""
-        self._heard_ms = {client: self._heard_ms.get(client, now_ms) for client in clients}
-        return tuple(client for client, heard_ms in self._heard_ms.items() if now_ms - heard_ms > timeout_ms)
+        self._renewed_ms = {client: self._renewed_ms.get(client, now_ms) for client in clients}
+        return tuple(client for client, at_ms in self._renewed_ms.items() if now_ms - at_ms > timeout_ms)
 
 
 class NodeLeases:
@@ -45,8 +45,8 @@ class NodeLeases:
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._policy = LeasePolicy()
-        self._book: LeaseTable | None = None
-        self._given_up: set[tuple[str, int]] = set()
+        self._table: LeaseTable | None = None
+        self._revoked: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
         """When this node saw each node become unreachable in the log. Tracked on followers too."""
@@ -58,11 +58,11 @@ class NodeLeases:
         """Grant a fresh lease to every node that is up, on becoming the leader."""
         state = self._member.state
         self._policy = LeasePolicy(lease_ms=state.settings.lease_ms)
-        self._book = self._new_book(state)
+        self._table = self._rebuild_table(state)
         self._incarnations = {node.name: node.incarnation for node in _live_nodes(state)}
-        self._given_up.clear()
+        self._revoked.clear()
 
-    def _new_book(self, state: State) -> LeaseTable:
+    def _rebuild_table(self, state: State) -> LeaseTable:
         """Conservatively reconstruct the leases that a previous leader may have granted.
 
         Their renewal times are unknown, but no later than now. Their durations are also unknown, but an attempt's lease
@@ -73,43 +73,43 @@ class NodeLeases:
         """
         now_ms = self._member.clock.monotonic_ms()
         nodes = {(node.name, node.incarnation): node for node in _live_nodes(state)}
-        book = LeaseTable(self._policy, nodes, now_ms)
+        table = LeaseTable(self._policy, nodes, now_ms)
         for key, node in nodes.items():
-            book.renew(key, self._unreachable_ms.get(node.name, now_ms), self._attempt_leases(node.name))
+            table.renew(key, self._unreachable_ms.get(node.name, now_ms), self._attempt_leases(node.name))
             if node.health is Health.UNREACHABLE:
-                book.mark_unreachable(key)
-        return book
+                table.mark_unreachable(key)
+        return table
 
     def end(self) -> None:
         """Drop all leases after losing leadership."""
-        self._book = None
+        self._table = None
 
     def stalled(self, stall_ms: int) -> None:
         """Extend all leases by an event loop stall, during which no heartbeats could be received."""
-        if self._book is not None:
-            self._book.record_stall(stall_ms)
+        if self._table is not None:
+            self._table.record_stall(stall_ms)
 
     def expired(self, now_ms: int) -> dict[tuple[str, int], frozenset[FencingToken]]:
         """Map each node with an expired lease to its attempts that still hold one."""
-        book = self._book
-        return {} if book is None else {node: book.leased(node, now_ms) for node in book.expired(now_ms)}
+        table = self._table
+        return {} if table is None else {node: table.leased(node, now_ms) for node in table.expired(now_ms)}
 
-    def give_up(self, command: NodeLost) -> None:
+    def revoke(self, command: NodeLost) -> None:
         """Stop renewing a node's lease. Must be called before the command is proposed."""
         key = (command.name, command.incarnation)
-        if self._book is not None:
-            self._book.revoke(key, command.kept)
+        if self._table is not None:
+            self._table.revoke(key, command.kept)
         if command.kept:
             count = len(command.kept)
             log.warning("node %s (incarnation %d) is unreachable; %d attempts still hold leases", *key, count)
         else:
-            self._given_up.add(key)
+            self._revoked.add(key)
             log.warning("node %s (incarnation %d) is lost: lease expired", *key)
 
     @property
     def active(self) -> bool:
         """Whether this node is the leader."""
-        return self._book is not None
+        return self._table is not None
 
     @property
     def lease_ms(self) -> int:
@@ -121,20 +121,20 @@ class NodeLeases:
         """The lease renewal interval."""
         return self._policy.heartbeat_ms
 
-    def given_up(self, name: str, incarnation: int) -> bool:
+    def is_revoked(self, name: str, incarnation: int) -> bool:
         """Return whether this leader has already proposed to declare this incarnation and all its attempts lost."""
-        return (name, incarnation) in self._given_up
+        return (name, incarnation) in self._revoked
 
     def ttl_ms(self, name: str, incarnation: int) -> int | None:
         """Return the time until a node's tasks are requeued, barring a heartbeat; None if it has no lease."""
-        deadline_ms = None if self._book is None else self._book.deadline_ms((name, incarnation))
+        deadline_ms = None if self._table is None else self._table.deadline_ms((name, incarnation))
         return None if deadline_ms is None else max(0, deadline_ms - self._member.clock.monotonic_ms())
 
     def attempt_ttl_ms(self, attempt: Attempt) -> int | None:
         """Return the time until an attempt's task is requeued, barring a heartbeat from its node."""
-        if self._book is None:
+        if self._table is None:
             return None
-        deadline_ms = self._book.attempt_deadline_ms((attempt.node, attempt.incarnation), attempt.token)
+        deadline_ms = self._table.attempt_deadline_ms((attempt.node, attempt.incarnation), attempt.token)
         return None if deadline_ms is None else max(0, deadline_ms - self._member.clock.monotonic_ms())
 
     def renew(self, name: str, incarnation: int, received_ms: int) -> tuple[AttemptLease, ...] | None:
@@ -149,7 +149,7 @@ class NodeLeases:
             # output. Respond anyway, or it would keep reconnecting.
             return ()
         attempts = self._attempt_leases(name)
-        if self._book is None or not self._book.renew((name, incarnation), received_ms, attempts):
+        if self._table is None or not self._table.renew((name, incarnation), received_ms, attempts):
             return None
         return attempts
 
@@ -157,7 +157,7 @@ class NodeLeases:
         """Return the attempt leases that outlast the node's.
 
         Run time is measured against the last applied entry rather than the local clock: the next leader's clock may be
-        slower, and it must not compute a shorter lease (see ``_new_book``).
+        slower, and it must not compute a shorter lease (see ``_rebuild_table``).
         """
         state = self._member.state
         node = state.nodes.get(name)
@@ -175,26 +175,26 @@ class NodeLeases:
                 self._on_node(effect)
 
     def _on_node(self, effect: NodeChanged) -> None:
-        node, book = effect.node, self._book
+        node, table = effect.node, self._table
         if node.health is Health.UNREACHABLE:
             self._unreachable_ms.setdefault(node.name, self._member.clock.monotonic_ms())
         else:
             self._unreachable_ms.pop(node.name, None)
-        if book is None:
+        if table is None:
             return
         key = (node.name, node.incarnation)
         if effect.change in (NodeChange.LOST, NodeChange.STOPPED):
             self._incarnations.pop(node.name, None)
-            book.remove(key)
-            self._given_up.discard(key)
+            table.remove(key)
+            self._revoked.discard(key)
         elif effect.change is NodeChange.UNREACHABLE:
-            book.mark_unreachable(key)
+            table.mark_unreachable(key)
         elif effect.change is NodeChange.UP:
             previous = self._incarnations.get(node.name)
             if previous is not None and previous != node.incarnation:
-                book.remove((node.name, previous))
+                table.remove((node.name, previous))
             self._incarnations[node.name] = node.incarnation
-            book.grant(key, self._member.clock.monotonic_ms())
+            table.grant(key, self._member.clock.monotonic_ms())
 
 
 def _live_nodes(state: State) -> list[Node]:

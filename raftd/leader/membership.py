@@ -146,17 +146,17 @@ class MembershipManager:
             TransferFailed: the target did not take over within an election timeout; this node remains the leader.
             DeadlinePassed: no new leader is known after ``timeout`` seconds, though one may still be elected.
         """
-        to = NO_NODE
+        target_id = NO_NODE
         if target:
             member = self._require_member(target)
             if not member.voter:
                 raise InvalidChange(
                     f"{target} is a learner: it cannot lead", try_=f"raftctl node promote {target}"
                 )
-            to = member.store_id
+            target_id = member.store_id
         local_id = self._node.status().id
-        self._node.transfer_leadership(to)
-        if to == local_id:
+        self._node.transfer_leadership(target_id)
+        if target_id == local_id:
             return target, self._node.status().term
         try:
             async with asyncio.timeout(timeout):
@@ -259,15 +259,15 @@ class MembershipManager:
     def _has_caught_up(self, store_id: NodeId) -> bool:
         """Return whether a learner has reached the commit index seen by the previous call; False the first time."""
         status = self._node.status()
-        row = next((row for row in status.progress if row.node == store_id), None)
+        peer = next((peer for peer in status.progress if peer.node == store_id), None)
         target = self._target_indexes.get(store_id)
         self._target_indexes[store_id] = status.commit
         return (
-            row is not None
-            and row.recent_active
-            and row.state == "replicate"
+            peer is not None
+            and peer.recent_active
+            and peer.state == "replicate"
             and target is not None
-            and row.match_index >= target
+            and peer.match_index >= target
         )
 
     def _require_member(self, name: str) -> MemberView:

@@ -35,14 +35,14 @@ MAX_KIND_LABELS = 50
 OTHER = "other"
 
 
-def cap_kinds(known: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
+def cap_kinds(kinds: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
     """Return task counts for the first ``MAX_KIND_LABELS`` kinds, and aggregate the rest as ``OTHER``.
 
     Args:
         known: all kinds in a stable order, such as ``State.kinds``.
         counts: task counts by kind. Missing kinds default to 0.
     """
-    capped = dict.fromkeys(islice(known, MAX_KIND_LABELS), 0)
+    capped = dict.fromkeys(islice(kinds, MAX_KIND_LABELS), 0)
     for kind, count in counts.items():
         name = kind if kind in capped else OTHER
         capped[name] = capped.get(name, 0) + count
@@ -100,12 +100,12 @@ class MemberMetrics:
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. Must run on the event loop."""
-        yield from self._raft()
-        yield from self._followers()
-        yield from self._log()
-        yield from self._tasks()
+        yield from self._collect_raft()
+        yield from self._collect_followers()
+        yield from self._collect_log()
+        yield from self._collect_tasks()
 
-    def _raft(self) -> Iterator[Metric]:
+    def _collect_raft(self) -> Iterator[Metric]:
         status, counts = self.member.node.status(), self.raft_events.counts
         leaders = counts[RaftEventKind.LEADS] + counts[RaftEventKind.FOLLOWS]
         yield gauge("raftd_raft_term", "Raft's current term.", status.term)
@@ -127,7 +127,7 @@ class MemberMetrics:
             status.applied,
         )
 
-    def _followers(self) -> Iterator[Metric]:
+    def _collect_followers(self) -> Iterator[Metric]:
         """Yield per-follower replication metrics, which the leader collects."""
         status = self.member.node.status()
         lags, silences_s = {}, {}
@@ -162,7 +162,7 @@ class MemberMetrics:
             round_trips,
         )
 
-    def _log(self) -> Iterator[Metric]:
+    def _collect_log(self) -> Iterator[Metric]:
         fsyncs_s = {"": self.storage.fsyncs_s}
         yield histograms("raftd_log_fsync_seconds", "Time to write to the log, with fsync.", "", fsyncs_s)
         written_bytes = self.storage.metrics().bytes_written
@@ -175,7 +175,7 @@ class MemberMetrics:
             self.member.node.lag_ms / 1000,
         )
 
-    def _tasks(self) -> Iterator[Metric]:
+    def _collect_tasks(self) -> Iterator[Metric]:
         """Yield scheduler metrics. The gauges have samples only on the leader."""
         state, is_leader = self.member.state, self.member.node.is_leader
         tasks, queued, nodes, blobs = {}, {}, {}, {}

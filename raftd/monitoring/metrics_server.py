@@ -142,5 +142,5 @@ class MetricsServer:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await loop.sock_sendall(connection, head.encode() + body)
 
-    def _render(self, from_loop: Metrics) -> bytes:
-        return generate_latest(_StaticCollector([*self._process.collect(), *from_loop, *self._in_thread()]))
+    def _render(self, metrics: Metrics) -> bytes:
+        return generate_latest(_StaticCollector([*self._process.collect(), *metrics, *self._in_thread()]))

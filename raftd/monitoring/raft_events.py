@@ -143,11 +143,11 @@ class RaftEventLog:
     """Records this node's Raft events in a ring buffer.
 
     Args:
-        name_of: returns a store's name, or an empty string.
+        resolve_name: returns a store's name, or an empty string.
         is_first_start: whether this node has never run before.
         now_us: returns Unix time in microseconds. Milliseconds are too coarse to order events across nodes, such as a
             vote and its request.
-        events_kept: the buffer's capacity.
+        max_events: the buffer's capacity.
 
     Attributes:
         counts: event counts by kind since startup.
@@ -155,16 +155,16 @@ class RaftEventLog:
 
     def __init__(
         self,
-        name_of: Callable[[NodeId], str],
+        resolve_name: Callable[[NodeId], str],
         *,
         is_first_start: bool,
         now_us: Callable[[], int] = _now_us,
-        events_kept: int = MAX_EVENTS,
+        max_events: int = MAX_EVENTS,
     ) -> None:
-        self._name_of = name_of
+        self._resolve_name = resolve_name
         self._is_first_start = is_first_start
         self._now_us = now_us
-        self._events: deque[RaftEvent] = deque(maxlen=events_kept)
+        self._events: deque[RaftEvent] = deque(maxlen=max_events)
         self._count = 0
         self.counts: Counter[Kind] = Counter()
         self._changed = asyncio.Event()
@@ -280,14 +280,14 @@ class RaftEventLog:
         peers: tuple[str, ...] = ()
         if peer != NO_NODE:
             store_id = f"{peer:016x}"
-            peers = (self._name_of(peer) or store_id,)
+            peers = (self._resolve_name(peer) or store_id,)
             if peers == (store_id,):
                 self._late_names.setdefault(store_id, "")
         self._record(kind, self._term if term is None else term, peers, index)
 
     def _resolve_names(self) -> None:
         for store_id, name in self._late_names.items():
-            self._late_names[store_id] = name or self._name_of(int(store_id, 16))
+            self._late_names[store_id] = name or self._resolve_name(int(store_id, 16))
 
     def _with_names(self, event: RaftEvent) -> RaftEvent:
         """Substitute the names resolved since the event for its store ids."""

@@ -28,18 +28,18 @@ class TraceWriter(RotatingFileHandler):
     """Appends Raft transitions to a rotating file.
 
     Args:
-        name_of: returns a store's name, or an empty string.
+        resolve_name: returns a store's name, or an empty string.
 
     Raises:
         ConfigError: the file cannot be opened.
     """
 
-    def __init__(self, file: Path, name_of: Callable[[NodeId], str]) -> None:
+    def __init__(self, file: Path, resolve_name: Callable[[NodeId], str]) -> None:
         try:
             super().__init__(file, maxBytes=MAX_BYTES, backupCount=1, encoding="ascii")
         except OSError as error:
             raise ConfigError(f"cannot write the trace {file}: {error.strerror}") from None
-        self._name_of = name_of
+        self._resolve_name = resolve_name
         self._failure_count = 0
         """Consecutive failed writes."""
 
@@ -77,22 +77,22 @@ class TraceWriter(RotatingFileHandler):
             "last_index": transition.last_index,
             "commit_index": transition.commit,
             "message": "",
-            "voters": self._names(configuration.voters),
+            "voters": self._store_names(configuration.voters),
         }
         if message is not None:
-            kind, sender = type(message).__name__, self._store_name(message.sender)
-            fields["message"] = f"{kind} of term {message.term} from {sender}"
+            type_name, sender = type(message).__name__, self._store_name(message.sender)
+            fields["message"] = f"{type_name} of term {message.term} from {sender}"
         # Omit rarely used fields when they are empty.
         if configuration.outgoing:
-            fields["outgoing"] = self._names(configuration.outgoing)
+            fields["outgoing"] = self._store_names(configuration.outgoing)
         if configuration.learners:
-            fields["learners"] = self._names(configuration.learners)
+            fields["learners"] = self._store_names(configuration.learners)
         if transition.transfer_target:
             fields["transfer_target"] = self._store_name(transition.transfer_target)
         return fields
 
-    def _names(self, store_ids: tuple[NodeId, ...]) -> list[str]:
+    def _store_names(self, store_ids: tuple[NodeId, ...]) -> list[str]:
         return [self._store_name(store_id) for store_id in store_ids]
 
     def _store_name(self, store_id: NodeId) -> str:
-        return self._name_of(store_id) or (f"{store_id:016x}" if store_id else "")
+        return self._resolve_name(store_id) or (f"{store_id:016x}" if store_id else "")

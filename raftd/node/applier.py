@@ -190,14 +190,14 @@ class ApplyQueue:
         self._applier = applier
         self._proposer = proposer
         self._clock = clock
-        self._pending: deque[Entry | ReceivedSnapshot] = deque()
+        self._queue: deque[Entry | ReceivedSnapshot] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._pending)
+        return bool(self._queue)
 
     def add(self, items: Iterable[Entry | ReceivedSnapshot]) -> None:
         """Enqueue entries and snapshots."""
-        self._pending.extend(items)
+        self._queue.extend(items)
 
     def apply(self, until_ms: int) -> ApplyResult:
         """Apply at least one entry, and continue until the deadline ``until_ms``.
@@ -206,8 +206,8 @@ class ApplyQueue:
         several of those.
         """
         result = ApplyResult()
-        while self._pending and (not result.index or self._clock.monotonic_ms() < until_ms):
-            item = self._pending.popleft()
+        while self._queue and (not result.index or self._clock.monotonic_ms() < until_ms):
+            item = self._queue.popleft()
             if isinstance(item, ReceivedSnapshot):
                 self._restore(item)
                 result.index = item.announcement.snapshot.index

@@ -111,7 +111,7 @@ class RemoteDirectory:
         leader = self._members.leader_name
         voters = [leader] if leader else []
         voters += [name for name in self._members.voters() if name != leader]
-        failure: RaftdError = PeerUnreachable("no voter is known")
+        last_error: RaftdError = PeerUnreachable("no voter is known")
         for name in voters:
             try:
                 return await request(name)
@@ -119,8 +119,8 @@ class RemoteDirectory:
                 # This verdict always comes from the leader, so it is authoritative.
                 raise
             except RaftdError as error:
-                failure = error
-        raise failure
+                last_error = error
+        raise last_error
 
     def voters(self) -> Sequence[str]:
         """Return the voter names."""

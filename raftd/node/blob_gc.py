@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 INTERVAL_S = 30.0
 """How often a member scrubs some replicas, and collects unreferenced blobs and small replicas."""
 
-FILE_CHECKS = 6
+FILE_SWEEPS = 6
 """Blob file sweeps per interval. These are more frequent because an operator may be waiting for the space."""
 
 CORRUPTION_CHECKS = 30
@@ -76,7 +76,7 @@ class BlobGarbageCollector:
         self._grace_s = grace_s
         self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
-        self._corruption_count: int | None = 0
+        self._last_bad_count: int | None = 0
         """``LocalBlobs.bad_replica_count`` at the last scan for missing replicas; None forces a scan."""
         self._delete_lock = asyncio.Lock()
         self._unneeded: set[ReplicaVersion] = set()
@@ -96,25 +96,25 @@ class BlobGarbageCollector:
 
         # The loops are independent, because verifying or fetching a large blob can take minutes.
         await asyncio.gather(
-            repeat(self.clean, 1),
-            repeat(self.delete_files, FILE_CHECKS),
+            repeat(self.collect, 1),
+            repeat(self.delete_files, FILE_SWEEPS),
             repeat(self.restore_missing, CORRUPTION_CHECKS),
         )
 
-    async def clean(self) -> None:
+    async def collect(self) -> None:
         """Scrub some replicas, drop unreferenced blobs, and delete unneeded small replicas.
 
         Raises:
             RaftdError: no leader responded in time, or the disk failed.
         """
         await self._local.scrub_next()
-        self._corruption_count = None
+        self._last_bad_count = None
         if self._member.node.is_leader:
             await self._drop_unreferenced()
         await self._delete(await self._expired_replicas())
 
     async def delete_files(self) -> None:
-        """Delete unneeded blob files. Raises like ``clean``."""
+        """Delete unneeded blob files. Raises like ``collect``."""
         unneeded = await self._filter_unneeded(self._local.disk.idle(self._unrecorded_ms))
         idle = set(self._local.disk.idle(self._idle_ms) if unneeded else ())
         if garbage := [
@@ -150,10 +150,10 @@ class BlobGarbageCollector:
 
     async def _filter_unneeded(self, replicas: Iterable[ReplicaVersion]) -> list[ReplicaVersion]:
         unneeded = []
-        for number, replica in enumerate(replicas):
+        for i, replica in enumerate(replicas):
             if not self._is_needed(replica[0]):
                 unneeded.append(replica)
-            if number % YIELD_EVERY == 0:
+            if i % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
         return unneeded
 
@@ -169,9 +169,9 @@ class BlobGarbageCollector:
 
     async def restore_missing(self) -> None:
         """Refetch this node's missing replicas. On failure, drop it from their holders."""
-        if self._corruption_count == self._local.bad_replica_count:
+        if self._last_bad_count == self._local.bad_replica_count:
             return
-        self._corruption_count = self._local.bad_replica_count
+        self._last_bad_count = self._local.bad_replica_count
 
         def is_missing(record: BlobRecord) -> bool:
             return self._member.local.name in record.holders and self._local.stat(record.ref.digest) is None
@@ -201,11 +201,11 @@ class WorkerGarbageCollector:
         while True:
             await asyncio.sleep(until_next_multiple_s(INTERVAL_S))
             try:
-                await self.clean()
+                await self.collect()
             except RaftdError as error:
                 log.warning("failed to evict cached blobs: %s", error.message)
 
-    async def clean(self) -> None:
+    async def collect(self) -> None:
         """Delete the files marked idle by the last pass, once every attempt that was running then has finished."""
         running = self._running()
         if running.isdisjoint(self._readers):

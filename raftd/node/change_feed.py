@@ -29,7 +29,7 @@ from raftd.scheduler.state.replies import (
 from raftd.scheduler.state.sizes import records_bytes
 
 DEFAULT_MAX_CHANGES = 20_000
-KEPT_BYTES = 32 * 1024 * 1024
+MAX_BYTES = 32 * 1024 * 1024
 """Caps the size of finished tasks in the feed, which keeps their records alive after the state has evicted them."""
 
 Change = TaskChanged | NodeChanged | JobChanged | ClusterChanged
@@ -113,24 +113,24 @@ class ChangeFeed:
     """A bounded buffer of recently applied changes.
 
     Args:
-        changes_kept: the oldest entries are evicted beyond this many changes.
+        max_changes: the oldest entries are evicted beyond this many changes.
     """
 
-    def __init__(self, changes_kept: int = DEFAULT_MAX_CHANGES) -> None:
-        self._max_changes = changes_kept
+    def __init__(self, max_changes: int = DEFAULT_MAX_CHANGES) -> None:
+        self._max_changes = max_changes
         self._entries: deque[tuple[int, tuple[Change, ...], int]] = deque()
         """Each entry's index, changes and ``_finished_bytes``."""
         self._count = self._size_bytes = 0
-        self._floor = 1
+        self._first_index = 1
         self._last_index = 0
         self._subscribers: dict[Topic, set[Subscriber]] = {}
 
     def listen_to(self, applier: Applier) -> None:
         """Start buffering the applier's changes."""
         applier.on_effects(self.on_effects)
-        applier.on_restored(lambda: self.restart(applier.last_applied))
+        applier.on_restored(lambda: self.reset(applier.last_applied))
         if applier.last_applied:
-            self.restart(applier.last_applied)
+            self.reset(applier.last_applied)
 
     @property
     def next_index(self) -> int:
@@ -146,22 +146,22 @@ class ChangeFeed:
         self._entries.append((index, changes, size_bytes := _finished_bytes(changes)))
         self._count += len(changes)
         self._size_bytes += size_bytes
-        while (self._count > self._max_changes or self._size_bytes > KEPT_BYTES) and len(self._entries) > 1:
-            oldest, dropped, size_bytes = self._entries.popleft()
-            self._count -= len(dropped)
+        while (self._count > self._max_changes or self._size_bytes > MAX_BYTES) and len(self._entries) > 1:
+            evicted_index, evicted, size_bytes = self._entries.popleft()
+            self._count -= len(evicted)
             self._size_bytes -= size_bytes
-            self._floor = oldest + 1
+            self._first_index = evicted_index + 1
         if self._subscribers:
             for change in changes:
                 for topic in change_topics(change):
                     for subscriber in self._subscribers.get(topic, ()):
                         subscriber.notify(index)
 
-    def restart(self, index: int) -> None:
+    def reset(self, index: int) -> None:
         """Clear the feed after restoring a snapshot at ``index``."""
         self._entries.clear()
         self._count = self._size_bytes = 0
-        self._floor = index + 1
+        self._first_index = index + 1
         self._last_index = index
         for subscribers in self._subscribers.values():
             for subscriber in subscribers:
@@ -170,12 +170,12 @@ class ChangeFeed:
     def page(self, from_index: int, limit: int) -> Page:
         """Return whole entries starting at ``from_index``, stopping once ``limit`` changes are reached."""
         batch: list[Change] = []
-        position = self._position(from_index)
+        position = self._find_position(from_index)
         for index, changes, _ in islice(self._entries, position, None):
             batch.extend(changes)
             if len(batch) >= limit:
-                return Page(tuple(batch), index + 1, from_index < self._floor)
-        return Page(tuple(batch), max(from_index, self.next_index), from_index < self._floor)
+                return Page(tuple(batch), index + 1, from_index < self._first_index)
+        return Page(tuple(batch), max(from_index, self.next_index), from_index < self._first_index)
 
     @contextmanager
     def subscribe(self, topics: Collection[Topic]) -> Iterator[Subscriber]:
@@ -192,7 +192,7 @@ class ChangeFeed:
                 if not subscribers:
                     del self._subscribers[topic]
 
-    def _position(self, from_index: int) -> int:
+    def _find_position(self, from_index: int) -> int:
         """Return the position of the first entry at or after ``from_index``.
 
         The search runs backwards because most watches read the tail.
@@ -239,7 +239,7 @@ class TaskNotifier:
     def __init__(self, applier: Applier) -> None:
         self._waiters: dict[str, TaskWaiter] = {}
         applier.on_effects(self._on_effects)
-        applier.on_restored(self.restart)
+        applier.on_restored(self.reset)
 
     def add(self, request_ids: Iterable[str], waiter: TaskWaiter) -> None:
         """Register a waiter for these requests, replacing any previous one."""
@@ -269,7 +269,7 @@ class TaskNotifier:
             elif effect.change is TaskChange.RUNNING:
                 waiter.started(task)
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Interrupt and unregister all waiters after a snapshot restore."""
         waiters, self._waiters = self._waiters, {}
         for waiter in set(waiters.values()):

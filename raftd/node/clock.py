@@ -55,11 +55,11 @@ class ClusterClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last_ms = 0
-        """The cluster time at monotonic time ``_seen_at_ms``; 0 until a timestamp is observed."""
-        self._seen_at_ms = clock.monotonic_ms()
+        """The cluster time at monotonic time ``_observed_at_ms``; 0 until a timestamp is observed."""
+        self._observed_at_ms = clock.monotonic_ms()
         self._running = False
 
-    def run(self) -> None:
+    def start(self) -> None:
         """Start the clock when a leader first becomes known. Idempotent.
 
         Time spent waiting for a quorum, possibly hours, does not count because the cluster was not running.
@@ -67,7 +67,7 @@ class ClusterClock:
         if not self._running:
             self._running = True
             self._last_ms = self._last_ms or START_MS
-            self._seen_at_ms = self._clock.monotonic_ms()
+            self._observed_at_ms = self._clock.monotonic_ms()
 
     def observe(self, cluster_time_ms: int) -> None:
         """Advance to an entry's timestamp, unless the clock is already past it.
@@ -77,11 +77,11 @@ class ClusterClock:
         """
         if not self._last_ms or cluster_time_ms > self.now_ms():
             self._last_ms = cluster_time_ms
-            self._seen_at_ms = self._clock.monotonic_ms()
+            self._observed_at_ms = self._clock.monotonic_ms()
 
     def now_ms(self) -> int:
         """Return the cluster time. On a follower it trails by the replication latency."""
-        return (self._last_ms or START_MS) + self._clock.monotonic_ms() - self._seen_at_ms
+        return (self._last_ms or START_MS) + self._clock.monotonic_ms() - self._observed_at_ms
 
     def date_ms(self) -> int:
         """Return the local wall-clock time, which is used for display and cron schedules."""
@@ -141,7 +141,7 @@ class Ticker:
 
     Attributes:
         last_ms: monotonic time of the last counted tick.
-        now_ms: monotonic time of the last ``take``.
+        now_ms: monotonic time of the last ``advance``.
         lag: the event loop lag.
     """
 
@@ -151,14 +151,14 @@ class Ticker:
         self._wake = wake
         self._loop = asyncio.get_running_loop()
         self.lag = LoopLag()
-        self._quiet = 0
+        self._quiet_ticks = 0
         self._due_ms = 0
         """The time of the next non-quiet tick."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         """The monotonic time at which ``_timer`` fires."""
         self._tick_elapsed = False
-        """Whether the last ``take`` counted a tick."""
+        """Whether the last ``advance`` counted a tick."""
         self.last_ms = self.now_ms = clock.monotonic_ms()
 
     def stop(self) -> None:
@@ -166,7 +166,7 @@ class Ticker:
         if self._timer is not None:
             self._timer.cancel()
 
-    def take(self) -> ElapsedTicks:
+    def advance(self) -> ElapsedTicks:
         """Return the ticks elapsed since the last call."""
         self.now_ms = self._clock.monotonic_ms()
         elapsed = (self.now_ms - self.last_ms) // self._tick_ms
@@ -174,15 +174,15 @@ class Ticker:
         if not self._tick_elapsed:
             return _NO_TICKS
         self.last_ms += elapsed * self._tick_ms
-        quiet, self._quiet = self._quiet, 0
+        quiet, self._quiet_ticks = self._quiet_ticks, 0
         if elapsed > quiet + MAX_CATCH_UP_TICKS:
             return ElapsedTicks(0, MAX_CATCH_UP_TICKS, (elapsed - MAX_CATCH_UP_TICKS) * self._tick_ms)
         quiet = min(elapsed, quiet)
         return ElapsedTicks(quiet, elapsed - quiet, 0)
 
-    def sleep(self, quiet: int) -> None:
+    def schedule(self, quiet: int) -> None:
         """Arm the timer to fire after the next ``quiet`` ticks. Other events can still wake the loop."""
-        self._quiet = quiet
+        self._quiet_ticks = quiet
         self._due_ms = self.last_ms + (quiet + 1) * self._tick_ms
         if self._timer is not None:
             if self._timer_ms == self._due_ms or (self._timer_ms < self._due_ms and not self._tick_elapsed):
@@ -200,7 +200,7 @@ class Ticker:
         self.lag.record(due_s, self._loop.time())
         self._timer = None
         if self._clock.monotonic_ms() < self._due_ms:
-            self.sleep(self._quiet)
+            self.schedule(self._quiet_ticks)
         else:
             self._wake()
 

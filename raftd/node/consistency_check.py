@@ -43,12 +43,12 @@ def code_version() -> str:
 
     The version number alone is not enough, because all commits between two releases share it.
     """
-    code = blake2b(digest_size=8)
+    hasher = blake2b(digest_size=8)
     for package in (scheduler, codec):
         for directory in package.__path__:
             for file in sorted(Path(directory).rglob("*.py")):
-                code.update(file.read_bytes())
-    return f"{raftd.__version__} {code.hexdigest()}"
+                hasher.update(file.read_bytes())
+    return f"{raftd.__version__} {hasher.hexdigest()}"
 
 
 class ConsistencyChecker:
@@ -61,7 +61,7 @@ class ConsistencyChecker:
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._version = code_version()
-        self._due: asyncio.Queue[tuple[int, Configuration, Iterator[bytes]]] = asyncio.Queue()
+        self._pending: asyncio.Queue[tuple[int, Configuration, Iterator[bytes]]] = asyncio.Queue()
         """Pending checks: a log index, with the configuration and frozen state as of that index."""
         self._index = 0
         """The log index that ``_digests`` refers to."""
@@ -72,7 +72,7 @@ class ConsistencyChecker:
         self.diverged: set[NodeId] = set()
         member.applier.on_effects(self._on_effects)
 
-    async def propose(self) -> None:
+    async def propose_checks(self) -> None:
         """Propose periodic checks whenever this node is the leader, until cancelled."""
         while self._member.config.comparison_s:
             await asyncio.sleep(self._member.config.comparison_s)
@@ -90,36 +90,36 @@ class ConsistencyChecker:
             return
         # Freeze now, before the next entry is applied.
         chunks = encode_snapshot(self._member.state.freeze())
-        self._due.put_nowait((index, self._member.node.loop.configuration, chunks))
+        self._pending.put_nowait((index, self._member.node.loop.configuration, chunks))
 
     async def run(self) -> None:
         """Compute and exchange a digest for each check, until cancelled."""
         while True:
-            index, configuration, chunks = await self._due.get()
+            index, configuration, chunks = await self._pending.get()
             self._is_computing = True
-            digest = await self._compute(chunks)
+            digest = await self._hash_state(chunks)
             self._is_computing = False
             if digest is None or index < self._index:
                 continue  # superseded by a later check
-            own = StateDigest(index, self._version, digest)
+            local = StateDigest(index, self._version, digest)
             self._configuration = configuration
-            self._add_digest(self._member.local.store_id, own)
+            self._add_digest(self._member.local.store_id, local)
             peers = [peer for peer in configuration.members() if peer != self._member.local.store_id]
-            await asyncio.gather(*[self._exchange(store_id, own) for store_id in peers])
+            await asyncio.gather(*[self._exchange(store_id, local) for store_id in peers])
 
-    async def _compute(self, chunks: Iterator[bytes]) -> bytes | None:
+    async def _hash_state(self, chunks: Iterator[bytes]) -> bytes | None:
         """Hash a state. Return None if a later check preempts it."""
         digest = blake2b(digest_size=16)
         for chunk in chunks:
             digest.update(chunk)
             await asyncio.sleep(CHUNK_DELAY_S)
-            if not self._due.empty():
+            if not self._pending.empty():
                 return None
         return digest.digest()
 
-    async def _exchange(self, store_id: NodeId, own: StateDigest) -> None:
+    async def _exchange(self, store_id: NodeId, local: StateDigest) -> None:
         try:
-            self._add_digest(store_id, await self._member.client.exchange(store_id, own, RPC_TIMEOUT_S))
+            self._add_digest(store_id, await self._member.client.exchange(store_id, local, RPC_TIMEOUT_S))
         except RaftdError as error:
             # A member that is down initiates the exchange itself when it restarts and applies the entry.
             log.debug("failed to exchange state digests with store %016x: %s", store_id, error.message)
@@ -139,22 +139,22 @@ class ConsistencyChecker:
 
     def _check_divergence(self) -> None:
         """Compare the digests received so far, and halt if this node disagrees with a majority."""
-        own = self._digests.get(self._member.local.store_id)
-        if own is None or self._is_halting:
+        local = self._digests.get(self._member.local.store_id)
+        if local is None or self._is_halting:
             return
         by_digest: dict[bytes, list[NodeId]] = {}
-        for store_id, other in self._digests.items():
-            if other.version != own.version:
+        for store_id, peer_digest in self._digests.items():
+            if peer_digest.version != local.version:
                 continue
-            by_digest.setdefault(other.digest, []).append(store_id)
-            if other == own:
+            by_digest.setdefault(peer_digest.digest, []).append(store_id)
+            if peer_digest == local:
                 self.diverged.discard(store_id)
             elif store_id not in self.diverged:
                 self.diverged.add(store_id)
-                log.error("state digest mismatch at index %d with store %016x", own.index, store_id)
+                log.error("state digest mismatch at index %d with store %016x", local.index, store_id)
         majority = [digest for digest, stores in by_digest.items() if has_quorum(self._configuration, stores)]
-        if majority and majority != [own.digest]:
+        if majority and majority != [local.digest]:
             self._is_halting = True
             asyncio.get_running_loop().call_later(
-                EXIT_DELAY_S, self._member.node.loop.halt, StateDiverged(own.index)
+                EXIT_DELAY_S, self._member.node.loop.halt, StateDiverged(local.index)
             )

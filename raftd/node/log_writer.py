@@ -37,7 +37,7 @@ class LogWriter:
         self._view = view
         self._send = send
         self._now_ms = now_ms
-        self._writing: deque[tuple[Ready, ReceivedSnapshot | None, int]] = deque()
+        self._in_flight: deque[tuple[Ready, ReceivedSnapshot | None, int]] = deque()
         self._durable_number = 0
         """The last ``Ready.number`` that storage has persisted."""
         self._unwritten_number = 0
@@ -53,15 +53,15 @@ class LogWriter:
 
     @property
     def in_progress(self) -> bool:
-        """Whether any write has yet to be consumed by ``take_durable``."""
-        return bool(self._writing)
+        """Whether any write has yet to be consumed by ``drain_durable``."""
+        return bool(self._in_flight)
 
     @property
     def has_durable(self) -> bool:
-        """Whether a write has become durable since the last ``take_durable``."""
-        return bool(self._writing) and self._writing[0][0].number <= self._durable_number
+        """Whether a write has become durable since the last ``drain_durable``."""
+        return bool(self._in_flight) and self._in_flight[0][0].number <= self._durable_number
 
-    def take_durable(self) -> tuple[int, list[ReceivedSnapshot]]:
+    def drain_durable(self) -> tuple[int, list[ReceivedSnapshot]]:
         """Publish newly durable entries to the core's view, and send the messages that were waiting for them.
 
         Returns:
@@ -70,8 +70,8 @@ class LogWriter:
         last_number = 0
         installed: list[ReceivedSnapshot] = []
         durable_number = max(self._durable_number, self._unwritten_number)
-        while self._writing and self._writing[0][0].number <= durable_number:
-            ready, received, _ = self._writing.popleft()
+        while self._in_flight and self._in_flight[0][0].number <= durable_number:
+            ready, received, _ = self._in_flight.popleft()
             if received is not None:
                 snapshot = received.announcement.snapshot
                 self._view.restore(snapshot.index, snapshot.term)
@@ -84,14 +84,14 @@ class LogWriter:
     @property
     def oldest_ms(self) -> int:
         """The age of the oldest in-flight write, or 0 if there is none."""
-        return self._now_ms() - self._writing[0][2] if self._writing else 0
+        return self._now_ms() - self._in_flight[0][2] if self._in_flight else 0
 
-    def compact(self, covered: int, kept_entries: int, kept_bytes: int) -> None:
-        """Compact the log up to index ``covered``, keeping a tail of recent entries.
+    def compact(self, snapshot_index: int, kept_entries: int, kept_bytes: int) -> None:
+        """Compact the log up to index ``snapshot_index``, keeping a tail of recent entries.
 
         Entries are dropped from memory immediately, and from disk asynchronously.
         """
-        index = self._view.compaction_index(covered, kept_entries, kept_bytes)
+        index = self._view.compaction_index(snapshot_index, kept_entries, kept_bytes)
         if index >= self._view.first_index:
             self._view.compact(index)
             self._storage.compact(index)
@@ -107,8 +107,8 @@ class LogWriter:
             if hard_state is None and self._unwritten_commit is not None:
                 hard_state = self._unwritten_commit[1]
             self._unwritten_commit = None
-            self._writing.append((ready, received, self._now_ms()))
-            if not ready.entries and not ready.must_sync and len(self._writing) == 1:
+            self._in_flight.append((ready, received, self._now_ms()))
+            if not ready.entries and not ready.must_sync and len(self._in_flight) == 1:
                 # Fast path: with nothing to sync and no write in flight, the messages can be sent immediately. The
                 # commit index is written lazily.
                 self._unwritten_commit = None if hard_state is None else (ready.number, hard_state)

@@ -106,7 +106,7 @@ class RaftLoop:
         self._received: list[ReceivedSnapshot] = []
         self._unreachable: set[raft.NodeId] = set()
         self._exited: set[raft.NodeId] = set()
-        self._heard_ms: dict[raft.NodeId, int] = {}
+        self._last_contact_ms: dict[raft.NodeId, int] = {}
         self.reads = ReadTracker()
         self._log_writer = LogWriter(storage, view, self._send, clock.monotonic_ms)
         self._tick_ms = tick_ms
@@ -143,17 +143,17 @@ class RaftLoop:
 
     def deliver(self, messages: Sequence[Message]) -> None:
         """Queue messages from a peer."""
-        self._observe(messages)
+        self._notify_observers(messages)
         self._messages.extend(messages)
         if messages:
-            self._heard_ms[messages[-1].sender] = self._clock.monotonic_ms()
+            self._last_contact_ms[messages[-1].sender] = self._clock.monotonic_ms()
         if not all(map(self.raw.can_wait, messages)):
             self.wake()
 
     def silence_ms(self, store_id: raft.NodeId) -> int | None:
         """Return the time since a peer's last message, or None if it has sent none."""
-        heard_ms = self._heard_ms.get(store_id)
-        return None if heard_ms is None else self._clock.monotonic_ms() - heard_ms
+        contact_ms = self._last_contact_ms.get(store_id)
+        return None if contact_ms is None else self._clock.monotonic_ms() - contact_ms
 
     def report_unreachable(self, store_id: raft.NodeId) -> None:
         """Report that messages to a peer may have been lost."""
@@ -232,7 +232,7 @@ class RaftLoop:
             self._on_fatal(error)
 
     def _iterate(self) -> None:
-        elapsed = self.ticker.take()
+        elapsed = self.ticker.advance()
         if elapsed.quiet:
             self.raw.skip_ticks(elapsed.quiet)
         self._process_durable()
@@ -271,7 +271,7 @@ class RaftLoop:
         if self.leadership.is_serving and hooks is not None:
             until_plan_ms = hooks.wake_ms - self.ticker.last_ms
             quiet = min(quiet, max(0, until_plan_ms - 1) // self._tick_ms)
-        self.ticker.sleep(quiet)
+        self.ticker.schedule(quiet)
 
     def _on_storage_full(self, full: bool) -> None:
         if full != self.disk_full:
@@ -279,7 +279,7 @@ class RaftLoop:
             self.disk_full = full
 
     def _process_durable(self) -> None:
-        number, installed = self._log_writer.take_durable()
+        number, installed = self._log_writer.drain_durable()
         if number:
             self.raw.persisted(number)
             self._apply_queue.add(installed)
@@ -319,7 +319,7 @@ class RaftLoop:
         self._log_writer.flush_commit()
         self._planner.propose(self.proposer, self.ticker.last_ms)
         if self.leadership.is_serving:
-            self.proposer.stamp_if_idle()
+            self.proposer.persist_time_if_idle()
 
     def _process_reads(self) -> None:
         if not self.reads.queued:
@@ -352,7 +352,7 @@ class RaftLoop:
             self._apply(deadline_ms)
         if ready.soft_state is not None:
             if ready.soft_state.leader != raft.NO_NODE:
-                self._cluster_clock.run()
+                self._cluster_clock.start()
             if self.leadership.update(ready.soft_state):
                 self.proposer.leadership_lost()
             self._maybe_serve()
@@ -376,10 +376,10 @@ class RaftLoop:
                 if isinstance(message, InstallSnapshot):
                     self._snapshots.send(message)
             messages = [message for message in messages if not isinstance(message, InstallSnapshot)]
-        self._observe(messages)
+        self._notify_observers(messages)
         self._peers.send(messages)
 
-    def _observe(self, messages: Sequence[Message]) -> None:
+    def _notify_observers(self, messages: Sequence[Message]) -> None:
         for observer in self._observers:
             observer(messages)
 

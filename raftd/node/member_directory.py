@@ -37,7 +37,7 @@ class MemberView:
         return RemoteNode(self.name, self.store_id, self.address)
 
 
-def members_of(state: State) -> tuple[MemberView, ...]:
+def list_members(state: State) -> tuple[MemberView, ...]:
     """Return all members in join order.
 
     A member's registered address takes precedence over the one it was added with.
@@ -67,22 +67,22 @@ class MemberDirectory:
 
     Args:
         local_id: this node's store id.
-        heard_from: returns the endpoint of a node that has contacted this one (``Network.remote``).
+        resolve_sender: returns the endpoint of a node that has contacted this one (``Network.remote``).
     """
 
     def __init__(
         self,
         machine: StateMachine,
         local_id: NodeId,
-        heard_from: Callable[[NodeId], RemoteNode | None] = lambda _: None,
+        resolve_sender: Callable[[NodeId], RemoteNode | None] = lambda _: None,
     ) -> None:
         self._machine = machine
         self._local_id = local_id
-        self._heard_from = heard_from
+        self._resolve_sender = resolve_sender
 
     def all(self) -> tuple[MemberView, ...]:
         """Return all members in join order."""
-        return members_of(self._machine.state)
+        return list_members(self._machine.state)
 
     def by_store_id(self, store_id: int) -> MemberView | None:
         """Return the member with this store id, or None."""
@@ -131,7 +131,7 @@ class MemberDirectory:
             return None
         member = self.by_store_id(store_id)
         # A joining or lagging node may not know the leader as a member yet, so fall back to the sender's address.
-        return self._heard_from(store_id) if member is None else member.remote
+        return self._resolve_sender(store_id) if member is None else member.remote
 
     def remote_by_name(self, name: str) -> RemoteNode | None:
         """Return a peer's endpoint, or None for this node and unknown names."""

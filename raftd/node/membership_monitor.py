@@ -45,7 +45,7 @@ class MembershipMonitor:
         self._set_peers = set_peers
         self._wake = asyncio.Event()
         self._removed = asyncio.Event()
-        self._removed_at = 0
+        self._removal_index = 0
         self._was_removed = self.is_removed
         """Whether the removal was already in the snapshot loaded at startup."""
         if self._was_removed:
@@ -78,7 +78,7 @@ class MembershipMonitor:
         await self._wait_for_confirmation()
         if self._rejection is not None and not self.is_removed:
             raise self._rejection
-        if self._was_removed or 0 < self._removed_at <= startup_commit:
+        if self._was_removed or 0 < self._removal_index <= startup_commit:
             raise StoreRemoved(
                 f"{self._name}, store {self._store_id:016x}, was removed from its cluster",
                 try_="bring the node back with a new data directory: raftctl node add",
@@ -142,7 +142,7 @@ class MembershipMonitor:
     def on_effects(self, index: int, effects: Sequence[Effect]) -> None:
         """Recheck the membership if an applied entry changed a member or node."""
         if not self._removed.is_set():
-            self._removed_at = index
+            self._removal_index = index
         if not {MembersChanged, NodeChanged}.isdisjoint(map(type, effects)):
             self.on_restored()
 
@@ -159,13 +159,13 @@ class MembershipMonitor:
 
     async def run(self) -> None:
         """Update the peer connections on every membership change, until cancelled."""
-        connected_to: tuple[MemberView, ...] = ()
+        peers: tuple[MemberView, ...] = ()
         while True:
             await self._wake.wait()
             self._wake.clear()
             members = self._member.members.all()
-            if members and members != connected_to:
-                connected_to = members
+            if members and members != peers:
+                peers = members
                 await self._set_peers([member.remote for member in members])
                 self._member.node.members_changed()
 

@@ -45,10 +45,10 @@ class PlanDriver:
     def _make_proposal(self, hooks: LeaderHooks, commands: tuple[Command, ...]) -> Proposal:
         done: asyncio.Future[tuple[Reply, ...]] = self._event_loop.create_future()
 
-        def settle(future: asyncio.Future[tuple[Reply, ...]]) -> None:
+        def on_done(future: asyncio.Future[tuple[Reply, ...]]) -> None:
             error = future.exception()
             hooks.on_settled(commands, error if isinstance(error, RaftdError) else None)
             self._wake()
 
-        done.add_done_callback(settle)
+        done.add_done_callback(on_done)
         return Proposal(commands, 128 * len(commands), self._event_loop.time() + 3600, done, internal=True)

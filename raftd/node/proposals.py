@@ -178,7 +178,7 @@ class _Queue:
     append_at: float = math.inf
     unapplied: int = 0
 
-    def take(self, batch: list[Proposal], now: float) -> None:
+    def dequeue(self, batch: list[Proposal], now: float) -> None:
         """Move proposals into ``batch``, up to the size and count limits."""
         free_bytes, count = MAX_BATCH_BYTES - sum([item.size_bytes for item in batch]), 0
         while self.waiting:
@@ -216,9 +216,9 @@ class ProposalTracker:
 
     def is_due(self, now: float) -> bool:
         """Return whether an unpaused queue has a proposal that cannot linger any longer."""
-        return any(queue.append_at <= now for queue in self._ready())
+        return any(queue.append_at <= now for queue in self._ready_queues())
 
-    def _ready(self) -> list[_Queue]:
+    def _ready_queues(self) -> list[_Queue]:
         queues = (self._internal, self._clients)
         return [queue for queue in queues if queue.waiting and queue.unapplied < queue.max_unapplied]
 
@@ -241,11 +241,11 @@ class ProposalTracker:
         queue.waiting.append(proposal)
         queue.append_at = min(queue.append_at, proposal.append_at)
 
-    def take(self, now: float) -> list[Proposal]:
+    def dequeue(self, now: float) -> list[Proposal]:
         """Dequeue the next batch, which may be empty. Expired proposals are failed."""
         batch: list[Proposal] = []
-        for queue in self._ready():
-            queue.take(batch, now)
+        for queue in self._ready_queues():
+            queue.dequeue(batch, now)
         return batch
 
     def reject_clients(self, error: RaftdError) -> None:
@@ -326,7 +326,7 @@ class Proposer:
         self._not_leader = not_leader
         self._extra_commands = extra_commands
         self._proposals = ProposalTracker()
-        self._stamped_ms = 0
+        self._timestamp_ms = 0
         self._changes: deque[ProposedChange] = deque()
         self._appended_changes: dict[int, tuple[int, ProposedChange]] = {}
 
@@ -350,9 +350,9 @@ class Proposer:
     def append_queued(self, now: float) -> None:
         """Append all eligible internal commands, one client batch, and any membership changes."""
         self._shed_client_load()
-        more = self._proposals.is_due(now)
-        while more and (batch := self._proposals.take(now)):
-            more = batch[-1].internal
+        has_more = self._proposals.is_due(now)
+        while has_more and (batch := self._proposals.dequeue(now)):
+            has_more = batch[-1].internal
             # Placements for the batch's new tasks go last, because replies are matched to commands by position.
             extra = self._extra_commands([command for proposal in batch for command in proposal.commands])
             batch += [extra] if extra is not None else []
@@ -362,7 +362,7 @@ class Proposer:
                 # Append the proposals individually to isolate the unencodable one. The extra commands will be rejected,
                 # as they can only place tasks created in the same entry. That is harmless: a later plan places them.
                 for proposal in batch:
-                    self._append_alone(proposal)
+                    self._append_single(proposal)
             else:
                 self._append(batch, data)
         while self._changes:
@@ -374,13 +374,13 @@ class Proposer:
             except RaftdError as error:
                 change.done.set_exception(error)
 
-    def stamp_if_idle(self) -> None:
+    def persist_time_if_idle(self) -> None:
         """Append an empty batch to persist the cluster time after ``TIMESTAMP_INTERVAL_MS`` without an entry.
 
         Otherwise, restarting an idle cluster 23 hours into a task's one-day delay would reset the whole delay.
         """
-        stamped_ms = max(self._stamped_ms, self._machine.state.cluster_time_ms)
-        if stamped_ms and self._cluster_clock.now_ms() - stamped_ms >= TIMESTAMP_INTERVAL_MS:
+        timestamp_ms = max(self._timestamp_ms, self._machine.state.cluster_time_ms)
+        if timestamp_ms and self._cluster_clock.now_ms() - timestamp_ms >= TIMESTAMP_INTERVAL_MS:
             self._append([], self._encode([]))
 
     def _shed_client_load(self) -> None:
@@ -458,7 +458,7 @@ class Proposer:
         self._appended_changes[position.index] = (position.term, change)
         change.appended = True
 
-    def _append_alone(self, proposal: Proposal) -> None:
+    def _append_single(self, proposal: Proposal) -> None:
         try:
             data = self._encode([proposal])
         except ValueError as error:
@@ -468,11 +468,11 @@ class Proposer:
 
     def _encode(self, batch: Sequence[Proposal]) -> bytes:
         commands = tuple(command for proposal in batch for command in proposal.commands)
-        self._stamped_ms = self._cluster_clock.now_ms()
+        self._timestamp_ms = self._cluster_clock.now_ms()
         date_ms = max(0, self._cluster_clock.date_ms())
         formats = [command.format for command in commands if isinstance(command, UseFormat)]
-        number = max([self._machine.state.format, *formats])
-        header = Header(self._stamped_ms, self._random_u64(), number, date_ms=date_ms)
+        version = max([self._machine.state.format, *formats])
+        header = Header(self._timestamp_ms, self._random_u64(), version, date_ms=date_ms)
         return encode_batch(Batch(header, commands))
 
     def _append(self, batch: Sequence[Proposal], data: bytes) -> None:
@@ -482,7 +482,7 @@ class Proposer:
             if len(batch) > 1:
                 # The sizes were underestimated. Append the proposals individually to isolate the oversized one.
                 for proposal in batch:
-                    self._append_alone(proposal)
+                    self._append_single(proposal)
             else:
                 fail(batch, PayloadTooLarge(error.message))
         except (raft.NotLeader, raft.ProposalDropped) as error:

@@ -15,7 +15,7 @@ from raftd.raft.ready import Status
 from raftd.scheduler.state.commands import Command, MembershipChange, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replies import Reply
 
-LAST_ENTRIES_BYTES = 4 * 1024 * 1024
+MAX_TAIL_BYTES = 4 * 1024 * 1024
 """Caps ``RaftNode.last_entries``, so that inspecting the log cannot stall the node."""
 
 
@@ -60,7 +60,7 @@ class RaftNode:
 
     def members_changed(self) -> None:
         """Wake ``leader_changed`` waiters, since the leader's name or address may have just become known."""
-        self._leadership.announce()
+        self._leadership.notify_waiters()
 
     async def leader_changed(self) -> None:
         """Wait until the leader changes, or until this node starts or stops serving as the leader."""
@@ -209,7 +209,7 @@ class RaftNode:
     def last_entries(self, count: int) -> tuple[raft.Entry, ...]:
         """Return up to ``count`` entries from the log tail, including uncommitted and unpersisted ones.
 
-        The result is capped at ``LAST_ENTRIES_BYTES``, but always includes the last entry.
+        The result is capped at ``MAX_TAIL_BYTES``, but always includes the last entry.
         """
         log = self._raw.state.log
         entries: list[raft.Entry] = []
@@ -217,7 +217,7 @@ class RaftNode:
         for index in range(log.last_index, max(log.first_index, log.last_index - count + 1) - 1, -1):
             (entry,), entry_size = log.slice(index, index + 1, 0)
             size += entry_size
-            if entries and size > LAST_ENTRIES_BYTES:
+            if entries and size > MAX_TAIL_BYTES:
                 break
             entries.append(entry)
         return tuple(reversed(entries))

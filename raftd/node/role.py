@@ -57,7 +57,7 @@ class LeadershipState:
         self.role, self.leader = soft.role, soft.leader
         if lost:
             self.end()
-        self.announce()
+        self.notify_waiters()
         return lost
 
     def maybe_serve(self, term: int, applied_term: int) -> None:
@@ -70,7 +70,7 @@ class LeadershipState:
         ):
             self.term = term
             self.hooks.begin(term)
-            self.announce()
+            self.notify_waiters()
 
     def end(self) -> None:
         """Stop serving as the leader."""
@@ -84,7 +84,7 @@ class LeadershipState:
             return no_leader()
         return NotLeader(f"this node does not lead; store {self.leader:016x} does")
 
-    def announce(self) -> None:
+    def notify_waiters(self) -> None:
         """Wake all ``changed`` waiters."""
         self._changed.set()
         self._changed = asyncio.Event()
@@ -126,16 +126,16 @@ class DiskFailover:
         """Return the most up-to-date active voter, preferring untried ones, or 0 if there is none."""
         status = self._raw.status()
         voters = [
-            row
-            for row in status.progress
-            if row.node != status.id and row.node in status.configuration.voters
+            peer
+            for peer in status.progress
+            if peer.node != status.id and peer.node in status.configuration.voters
         ]
         # Each quorum check resets ``recent_active`` for all voters, so fall back to those replicating normally.
-        rows = [row for row in voters if row.recent_active] or [
-            row for row in voters if row.state == ProgressState.REPLICATE.value
+        candidates = [peer for peer in voters if peer.recent_active] or [
+            peer for peer in voters if peer.state == ProgressState.REPLICATE.value
         ]
-        rows.sort(key=lambda row: (row.node not in self._tried, row.match_index), reverse=True)
-        return rows[0].node if rows else raft.NO_NODE
+        candidates.sort(key=lambda peer: (peer.node not in self._tried, peer.match_index), reverse=True)
+        return candidates[0].node if candidates else raft.NO_NODE
 
     def check(self, *, disk_full: bool, stalled_ms: int) -> None:
         """Transfer leadership if the disk is full or stalled, retrying with exponential backoff."""

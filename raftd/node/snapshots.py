@@ -21,7 +21,7 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
-from raftd.node.member_directory import MemberView, members_of
+from raftd.node.member_directory import MemberView, list_members
 from raftd.node.protocols import ReceivedSnapshot
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Entry, EntryType, NodeId, Snapshot
@@ -102,12 +102,12 @@ class SnapshotHost(Protocol):
         """
 
 
-async def _run_shielded(to_thread: ThreadRunner, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+async def _run_shielded(to_thread: ThreadRunner, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Run a blocking function, deferring cancellation until it returns.
 
     Otherwise a file could be closed while the thread is still writing to it.
     """
-    future = asyncio.ensure_future(to_thread(work, *args, **kwargs))
+    future = asyncio.ensure_future(to_thread(func, *args, **kwargs))
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
@@ -139,11 +139,11 @@ class SnapshotManager:
         self._host = host
         self._config = config
         self._to_thread = to_thread
-        self._entries = 0
-        self._bytes = 0
-        self._taking: asyncio.Task[Snapshot] | None = None
+        self._entry_count = 0
+        self._log_bytes = 0
+        self._save_task: asyncio.Task[Snapshot] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._streams: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
+        self._transfers: dict[NodeId, tuple[InstallSnapshot, asyncio.Task[None]]] = {}
         """The in-flight transfer to each follower, whose outcome the core is waiting for."""
         self._backoffs: dict[NodeId, ExponentialBackoff[float]] = {}
         """Retry backoff for the followers whose last transfer failed."""
@@ -158,15 +158,15 @@ class SnapshotManager:
 
     def applied(self, entries: int, log_bytes: int) -> None:
         """Count applied entries, and take a snapshot if one is due and the manager is not closed."""
-        self._entries += entries
-        self._bytes += log_bytes
-        if self._closed or self._taking is not None:
+        self._entry_count += entries
+        self._log_bytes += log_bytes
+        if self._closed or self._save_task is not None:
             return
         # Bound write amplification: wait until the log has grown by the size of the last snapshot.
         newest = self._files.newest
         due_bytes = max(self._config.snapshot_log_bytes, 0 if newest is None else newest.size_bytes)
-        if self._entries >= self._config.snapshot_entries or self._bytes >= due_bytes:
-            self._start_taking()
+        if self._entry_count >= self._config.snapshot_entries or self._log_bytes >= due_bytes:
+            self._start_snapshot()
 
     async def take_snapshot(self) -> Snapshot:
         """Take a snapshot now, or wait for the one in progress.
@@ -183,20 +183,20 @@ class SnapshotManager:
         newest = self._files.newest
         if newest is not None and newest.index == self._applier.last_applied:
             return newest
-        return await asyncio.shield(self._taking or self._start_taking())
+        return await asyncio.shield(self._save_task or self._start_snapshot())
 
-    def _start_taking(self) -> asyncio.Task[Snapshot]:
+    def _start_snapshot(self) -> asyncio.Task[Snapshot]:
         if self._closed:
             raise ShuttingDown("this node is shutting down")
-        self._entries = self._bytes = 0
+        self._entry_count = self._log_bytes = 0
         # Freeze synchronously rather than in the task, so that the state and configuration are from the same index.
         frozen = self._applier.machine.state.freeze()
         metadata = (self._applier.last_applied, self._applier.last_applied_term, self._host.configuration)
-        task = self._taking = self._spawn(self._take(metadata, encode_snapshot(frozen)))
-        task.add_done_callback(self._on_taken)
+        task = self._save_task = self._spawn(self._save(metadata, encode_snapshot(frozen)))
+        task.add_done_callback(self._on_saved)
         return task
 
-    async def _take(self, metadata: tuple[int, int, Configuration], slices: Iterator[bytes]) -> Snapshot:
+    async def _save(self, metadata: tuple[int, int, Configuration], slices: Iterator[bytes]) -> Snapshot:
         index, term, configuration = metadata
         file: SnapshotWriter | None = None
         try:
@@ -227,12 +227,12 @@ class SnapshotManager:
         self._host.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
         return snapshot
 
-    def _on_taken(self, task: asyncio.Task[Snapshot]) -> None:
-        self._taking = None
+    def _on_saved(self, task: asyncio.Task[Snapshot]) -> None:
+        self._save_task = None
         if task.cancelled() or (error := task.exception()) is None:
             return
         # Not fatal, since the log is still complete. Retry after more entries.
-        self._entries = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
+        self._entry_count = max(0, self._config.snapshot_entries - RETRY_ENTRIES)
         if isinstance(error, StorageError):
             log.error("failed to save snapshot: %s", error.message)
         else:
@@ -250,9 +250,9 @@ class SnapshotManager:
         if self._closed:
             self._host.report_snapshot(receiver, False)
             return
-        if receiver in self._streams:
-            self._streams[receiver][1].cancel()
-        self._streams[receiver] = (announcement, self._spawn(self._send(announcement)))
+        if receiver in self._transfers:
+            self._transfers[receiver][1].cancel()
+        self._transfers[receiver] = (announcement, self._spawn(self._send(announcement)))
 
     async def _send(self, announcement: InstallSnapshot) -> None:
         snapshot, peer = announcement.snapshot, announcement.receiver
@@ -261,7 +261,7 @@ class SnapshotManager:
             reader = await _run_shielded(self._to_thread, self._files.open, snapshot)
             try:
                 log.info("sending snapshot at index %d to store %016x", snapshot.index, peer)
-                await self._transport.send(announcement, self._chunks(reader))
+                await self._transport.send(announcement, self._read_chunks(reader))
                 ok = True
                 self._backoffs.pop(peer, None)
             finally:
@@ -278,12 +278,12 @@ class SnapshotManager:
             else:  # retry the first failure immediately
                 self._backoffs[peer] = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         finally:
-            current = self._streams.get(peer)
+            current = self._transfers.get(peer)
             if current is not None and current[0] is announcement:
-                del self._streams[peer]
+                del self._transfers[peer]
                 self._host.report_snapshot(peer, ok)
 
-    async def _chunks(self, reader: SnapshotReader) -> AsyncIterator[bytes]:
+    async def _read_chunks(self, reader: SnapshotReader) -> AsyncIterator[bytes]:
         while chunk := await _run_shielded(self._to_thread, reader.read, self._chunk_bytes):
             yield chunk
 
@@ -319,8 +319,8 @@ class SnapshotManager:
         except (OSError, StorageError) as error:
             log.warning("failed to delete unused snapshot: %s", error)
 
-    def _spawn(self, work: Any) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = asyncio.ensure_future(work)
+    def _spawn(self, coro: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.ensure_future(coro)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -342,11 +342,11 @@ class IncomingSnapshot:
     async def write(self, data: bytes) -> None:
         """Append a chunk. Raises ``StorageError``."""
         if self._file is None:
-            await _run_shielded(self._to_thread, self._begin)
+            await _run_shielded(self._to_thread, self._create_file)
         assert self._file is not None, "begun"
         await _run_shielded(self._to_thread, self._file.write, data)
 
-    def _begin(self) -> None:
+    def _create_file(self) -> None:
         """Create the file, assigning it on this thread so that ``abort`` finds it even if ``write`` is cancelled."""
         metadata = self._announcement.snapshot
         self._file = self._files.begin(metadata.index, metadata.term, metadata.configuration, received=True)
@@ -417,7 +417,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
     """
     snapshot = directory.snapshots.newest
     if snapshot is None:
-        return _from_log(directory)
+        return _initial_from_log(directory)
     state = _decode(lambda: directory.snapshots.open(snapshot))
     if state.applied_index != snapshot.index:
         raise StorageError(
@@ -425,7 +425,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
             f"{state.applied_index}",
             try_="keep a copy of the directory, remove this store from the cluster, and let the node join again",
         )
-    members = members_of(state)
+    members = list_members(state)
     return InitialState(state, (snapshot.index, snapshot.term), snapshot.configuration, snapshot, members)
 
 
@@ -438,7 +438,7 @@ def replay_committed(start: InitialState, entries: Iterable[Entry], commit_index
         if applier.last_applied < entry.index <= commit_index:
             applier.apply(entry)
     applied = applier.last_applied, applier.last_applied_term
-    return InitialState(start.state, applied, core.configuration, start.snapshot, members_of(start.state))
+    return InitialState(start.state, applied, core.configuration, start.snapshot, list_members(start.state))
 
 
 def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
@@ -447,17 +447,17 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
     Uncommitted entries count too: a node persists an incarnation before announcing it, and so never reverts to a lower
     one.
     """
-    highest: dict[NodeId, int] = {}
+    incarnations: dict[NodeId, int] = {}
     for entry in entries:
         if entry.type is EntryType.NORMAL and entry.data:
             # If such an entry is committed, applying it reports the error with its index.
             with suppress(UndecodableEntry):
                 for store_id, incarnation in registrations(entry.data):
-                    highest[store_id] = max(incarnation, highest.get(store_id, 0))
-    return highest
+                    incarnations[store_id] = max(incarnation, incarnations.get(store_id, 0))
+    return incarnations
 
 
-def _from_log(directory: DataDirectory) -> InitialState:
+def _initial_from_log(directory: DataDirectory) -> InitialState:
     entries = directory.recovered.entries
     if not entries:
         # A joining node receives the configuration from the cluster.

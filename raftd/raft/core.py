@@ -43,12 +43,12 @@ def quiet_ticks(state: RaftState) -> int:
     """Return the number of upcoming ticks that have no effect; see ``RawNode.quiet_ticks``."""
     config = state.config
     if state.role is not Role.LEADER:
-        left = state.election_timeout - state.election_elapsed
+        remaining = state.election_timeout - state.election_elapsed
     elif state.durability or state.transfer_target != NO_NODE:
-        left = 1  # every tick checks whether the write or the transfer has timed out
+        remaining = 1  # every tick checks whether the write or the transfer has timed out
     else:
-        left = config.heartbeat_ticks - state.heartbeat_elapsed
-    return max(0, min(left - 1, config.heartbeat_ticks))
+        remaining = config.heartbeat_ticks - state.heartbeat_elapsed
+    return max(0, min(remaining - 1, config.heartbeat_ticks))
 
 
 def step(state: RaftState, message: Message) -> None:
@@ -72,7 +72,7 @@ def _step(state: RaftState, message: Message) -> None:
             # Committed entries stay committed, so even a stale message's commit index is valid. A removed node may be
             # the only one to know that its removal is committed, and its term lags because it sits out elections.
             election.learn_commit(state, message)
-        _answer_stale(state, message)
+        _reject_stale(state, message)
         return
     if message.term > state.term and not _enter_term(state, message):
         return
@@ -168,7 +168,7 @@ def _is_well_formed_append(message: AppendEntries) -> bool:
     return 0 < term <= message.term or (index == 0 and term == 0)
 
 
-def _answer_stale(state: RaftState, message: Message) -> None:
+def _reject_stale(state: RaftState, message: Message) -> None:
     """Reply to a stale leader or candidate with the current term, which makes it step down.
 
     Otherwise a node whose term is ahead of a healthy leader's would be stuck. It cannot follow a leader from an older
@@ -221,10 +221,10 @@ def _enter_term(state: RaftState, message: Message) -> bool:
             return state.role is Role.PRE_CANDIDATE and message.term == state.term + 1
         case _:
             pass
-    from_leader = (
+    leader_id = (
         message.sender if isinstance(message, AppendEntries | InstallSnapshot | TimeoutNow) else NO_NODE
     )
-    state.become_follower(message.term, from_leader, Event.HEARD_LATER_TERM)
+    state.become_follower(message.term, leader_id, Event.HEARD_LATER_TERM)
     return True
 
 

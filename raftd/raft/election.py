@@ -33,12 +33,12 @@ def leader_ended(state: RaftState, leader: NodeId) -> None:
         state.election_elapsed = 0
         state.election_timeout = 1 + candidates.index(state.id)
     if state.postponed is not None:
-        _answer_postponed(state, state.postponed)
+        _handle_postponed(state, state.postponed)
     elif [state.id] == candidates[:1]:
         campaign(state)
 
 
-def _answer_postponed(state: RaftState, request: RequestVote) -> None:
+def _handle_postponed(state: RaftState, request: RequestVote) -> None:
     """Reply to the last pre-vote request that was ignored while the leader appeared to be alive.
 
     Replying late is safe, because it is indistinguishable from network delay.
@@ -113,7 +113,7 @@ def _become_pre_candidate(state: RaftState) -> None:
     state.trace(Event.PRE_VOTE_STARTED)
     _request_votes(state, state.term + 1, pre_vote=True)
     # A pre-vote promises nothing, so the node's own counts immediately, without being persisted.
-    _count(state, state.tracker.record_vote(state.id, granted=True))
+    _on_vote_result(state, state.tracker.record_vote(state.id, granted=True))
 
 
 def _become_candidate(state: RaftState, *, transfer: bool = False) -> None:
@@ -156,7 +156,7 @@ def own_vote_durable(state: RaftState) -> None:
         if state.election_elapsed >= state.election_timeout:
             # The disk delayed the vote requests too, so give the voters a full timeout to reply.
             state.reset_election_timer()
-        _count(state, state.tracker.record_vote(state.id, granted=True))
+        _on_vote_result(state, state.tracker.record_vote(state.id, granted=True))
 
 
 def handle_request_vote(state: RaftState, message: RequestVote) -> None:
@@ -171,8 +171,8 @@ def handle_request_vote(state: RaftState, message: RequestVote) -> None:
     # candidate wins and commits them itself, or the voter can become leader. A removed node cannot, and may be the only
     # one to know that its removal is committed, so it always includes the commit index.
     omit_commit = granted and state.configuration.is_voter(state.id)
-    shared = 0 if omit_commit else min(message.last_log_index, state.log.commit)
-    shared_term = state.log.term(shared)
+    commit_index = 0 if omit_commit else min(message.last_log_index, state.log.commit)
+    commit_term = state.log.term(commit_index)
     if granted and not message.pre_vote and state.vote != message.sender:
         state.vote = message.sender
         # This also abandons any pre-vote in progress, which could disrupt the candidate.
@@ -190,8 +190,8 @@ def handle_request_vote(state: RaftState, message: RequestVote) -> None:
             term=message.term if granted else state.term,
             granted=granted,
             pre_vote=message.pre_vote,
-            commit=shared if shared_term else 0,
-            commit_term=shared_term or 0,
+            commit=commit_index if commit_term else 0,
+            commit_term=commit_term or 0,
         )
     )
 
@@ -216,12 +216,12 @@ def handle_vote_reply(state: RaftState, message: RequestVoteReply) -> None:
     expected = Role.PRE_CANDIDATE if message.pre_vote else Role.CANDIDATE
     # A granted pre-vote echoes the request's term, so any term but the next identifies an earlier campaign. Counting it
     # could disrupt a leader that has been elected since.
-    late = message.pre_vote and message.granted and message.term != state.term + 1
-    if state.role is expected and not late:
-        _count(state, state.tracker.record_vote(message.sender, message.granted))
+    is_stale = message.pre_vote and message.granted and message.term != state.term + 1
+    if state.role is expected and not is_stale:
+        _on_vote_result(state, state.tracker.record_vote(message.sender, message.granted))
 
 
-def _count(state: RaftState, result: VoteResult) -> None:
+def _on_vote_result(state: RaftState, result: VoteResult) -> None:
     if result is VoteResult.WON:
         if state.role is Role.PRE_CANDIDATE:
             _become_candidate(state)

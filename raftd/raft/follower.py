@@ -59,10 +59,10 @@ def watch(state: RaftState, watched: bool) -> None:
     newly_watched = watched and not state.watched
     state.watched = watched
     if newly_watched and state.role is Role.FOLLOWER and state.leader != NO_NODE:
-        state.send(_acceptance(state, state.leader, match_index=0, heartbeat=True))
+        state.send(_success_reply(state, state.leader, match_index=0, heartbeat=True))
 
 
-def _acceptance(
+def _success_reply(
     state: RaftState, leader: NodeId, *, match_index: int, round_: int = 0, heartbeat: bool
 ) -> AppendEntriesReply:
     durable = state.log.durable_index if heartbeat else 0
@@ -82,7 +82,7 @@ def _acceptance(
 
 
 def _accept(state: RaftState, message: AppendEntries, match_index: int) -> None:
-    reply = _acceptance(
+    reply = _success_reply(
         state, message.sender, match_index=match_index, round_=message.round, heartbeat=message.heartbeat
     )
     if message.heartbeat and match_index <= state.log.durable_index:

@@ -48,9 +48,9 @@ def become_leader(state: RaftState) -> None:
     state.tracker.reset_progress(state.log.last_index)
     # Conservatively assume that the log's tail contains an unapplied membership change.
     state.pending_change = state.log.last_index
-    own = state.tracker.progress.get(state.id)
-    if own is not None:
-        own.acknowledge(state.log.durable_index, state.log)
+    self_progress = state.tracker.progress.get(state.id)
+    if self_progress is not None:
+        self_progress.acknowledge(state.log.durable_index, state.log)
     _append(state, (b"",))
     state.trace(Event.WON)
 
@@ -80,16 +80,16 @@ def append_proposal(
     state: RaftState, datas: Sequence[bytes], type_: EntryType = EntryType.NORMAL
 ) -> Proposed:
     """Append entries that ``check_proposal`` has accepted."""
-    first = state.log.last_index + 1
+    first_index = state.log.last_index + 1
     _append(state, datas, type_)
-    last = state.log.last_index
-    state.quota.add(last, sum(map(len, datas)))
-    return Proposed(state.term, first, last)
+    last_index = state.log.last_index
+    state.quota.add(last_index, sum(map(len, datas)))
+    return Proposed(state.term, first_index, last_index)
 
 
 def _append(state: RaftState, datas: Sequence[bytes], type_: EntryType = EntryType.NORMAL) -> None:
-    first, term = state.log.last_index + 1, state.term
-    state.log.append([Entry(term, first + i, type_, data) for i, data in enumerate(datas)])
+    first_index, term = state.log.last_index + 1, state.term
+    state.log.append([Entry(term, first_index + i, type_, data) for i, data in enumerate(datas)])
     state.flush_needed = True
 
 
@@ -115,8 +115,8 @@ def tick(state: RaftState) -> None:
     tick_transfer(state)
     if sends_heartbeats:
         state.heartbeat_elapsed = 0
-        if _has_reads_to_begin(state):
-            _begin_round(state, learners=True)
+        if _can_start_round(state):
+            _start_round(state, learners=True)
             return
         for node, progress in state.tracker.peers():
             _send_heartbeat(state, node, progress)
@@ -163,8 +163,8 @@ def _urgent_commit(state: RaftState, progress: Progress) -> int:
 
 def flush(state: RaftState) -> None:
     """Generate messages for the reads, entries and commits since the last Ready."""
-    if state.reads.urgent and _has_reads_to_begin(state):
-        _begin_round(state)
+    if state.reads.urgent and _can_start_round(state):
+        _start_round(state)
     if not state.flush_needed:
         return
     state.flush_needed = False
@@ -174,16 +174,16 @@ def flush(state: RaftState) -> None:
         _replicate(state, node, progress, slices)
 
 
-def _has_reads_to_begin(state: RaftState) -> bool:
+def _can_start_round(state: RaftState) -> bool:
     """Return whether to start a read round (see ``reads``), which requires an entry committed in this term."""
     return bool(state.reads.waiting) and state.has_committed_in_term()
 
 
-def _begin_round(state: RaftState, *, learners: bool = False) -> None:
+def _start_round(state: RaftState, *, learners: bool = False) -> None:
     state.round += 1
-    own = state.tracker.progress.get(state.id)
-    if own is not None:
-        own.acked_round = state.round
+    self_progress = state.tracker.progress.get(state.id)
+    if self_progress is not None:
+        self_progress.acked_round = state.round
     state.reads.begin(state.round, state.log.commit)
     for node, progress in state.tracker.peers():
         if learners or not progress.is_learner:
@@ -193,17 +193,17 @@ def _begin_round(state: RaftState, *, learners: bool = False) -> None:
 
 def _replicate(state: RaftState, node: NodeId, progress: Progress, slices: dict[int, Slice]) -> None:
     """Send as many appends as the follower's in-flight window allows. ``slices`` caches log reads by first index."""
-    last = state.log.last_index
+    last_index = state.log.last_index
     if progress.state is ProgressState.PROBE:
-        if not progress.probe_sent and progress.next_index <= last:
+        if not progress.probe_sent and progress.next_index <= last_index:
             _send_append(state, node, progress, slices)
         return
     if progress.state in (ProgressState.SNAPSHOT, ProgressState.LOST):
         return
-    while progress.next_index <= last and not progress.inflights.is_full():
+    while progress.next_index <= last_index and not progress.inflights.is_full():
         if not _send_append(state, node, progress, slices):
             return
-    if progress.next_index > last and progress.sent_commit < _urgent_commit(state, progress):
+    if progress.next_index > last_index and progress.sent_commit < _urgent_commit(state, progress):
         _send_append(state, node, progress, slices)
 
 
@@ -213,32 +213,32 @@ def _send_append(state: RaftState, node: NodeId, progress: Progress, slices: dic
     The append is empty if there is nothing to send or the window is full.
     """
     log = state.log
-    first = progress.next_index
-    prev_term = log.term(first - 1)
-    if prev_term is None or first < log.first_index:
+    first_index = progress.next_index
+    prev_term = log.term(first_index - 1)
+    if prev_term is None or first_index < log.first_index:
         _send_snapshot(state, node, progress)
         return False
     streaming = progress.state is ProgressState.REPLICATE
     entries: tuple[Entry, ...] = ()
     size = 0
     if not streaming or not progress.inflights.is_full():
-        if first not in slices:
-            slices[first] = log.slice(first, log.last_index + 1, state.config.max_message_bytes)
-        entries, size = slices[first]
+        if first_index not in slices:
+            slices[first_index] = log.slice(first_index, log.last_index + 1, state.config.max_message_bytes)
+        entries, size = slices[first_index]
     commit = announced_commit(state)
     state.send(
         AppendEntries(
             sender=state.id,
             receiver=node,
             term=state.term,
-            prev_log_index=first - 1,
+            prev_log_index=first_index - 1,
             prev_log_term=prev_term,
             entries=entries,
             leader_commit=commit,
             round=state.round,
         )
     )
-    last_sent = first - 1 + len(entries)
+    last_sent = first_index - 1 + len(entries)
     progress.sent_commit = max(progress.sent_commit, min(commit, last_sent))
     if not streaming:
         progress.probe_sent = True
@@ -272,7 +272,7 @@ def _send_snapshot(state: RaftState, node: NodeId, progress: Progress) -> None:
     state.send(InstallSnapshot(sender=state.id, receiver=node, term=state.term, snapshot=snapshot))
 
 
-def _acknowledged(state: RaftState, node: NodeId, progress: Progress, index: int) -> None:
+def _handle_ack(state: RaftState, node: NodeId, progress: Progress, index: int) -> None:
     if progress.acknowledge(index, state.log):
         maybe_commit(state)
     state.flush_needed = True
@@ -290,7 +290,7 @@ def handle_reply(state: RaftState, message: AppendEntriesReply | InstallSnapshot
     if isinstance(message, AppendEntriesReply):
         _handle_append_reply(state, message, progress)
     elif message.success:
-        _acknowledged(state, message.sender, progress, message.match_index)
+        _handle_ack(state, message.sender, progress, message.match_index)
 
 
 def can_wait(state: RaftState, message: AppendEntriesReply) -> bool:
@@ -333,12 +333,12 @@ def _handle_append_reply(state: RaftState, message: AppendEntriesReply, progress
     if message.heartbeat:
         _handle_heartbeat_reply(state, message, progress)
     elif message.success:
-        _acknowledged(state, message.sender, progress, message.match_index)
+        _handle_ack(state, message.sender, progress, message.match_index)
     else:
-        agree_at_most, _ = state.log.last_at_or_below(message.hint_index, message.hint_term)
-        # The logs cannot match after ``hint_index``. If the leader has compacted that entry, ``agree_at_most`` is the
+        max_match, _ = state.log.last_at_or_below(message.hint_index, message.hint_term)
+        # The logs cannot match after ``hint_index``. If the leader has compacted that entry, ``max_match`` is the
         # last compacted index, which is higher, so take the minimum.
-        if progress.reject(message.reject_index, min(agree_at_most, message.hint_index)):
+        if progress.reject(message.reject_index, min(max_match, message.hint_index)):
             state.flush_needed = True
 
 
@@ -352,7 +352,7 @@ def _handle_heartbeat_reply(state: RaftState, message: AppendEntriesReply, progr
         if state.log.term(message.hint_index) == message.hint_term:
             # The follower already has the entries up to ``hint_index``, but its acknowledgements were lost. If the log
             # still holds the rest, send those instead of waiting for the snapshot.
-            _acknowledged(state, message.sender, progress, message.hint_index)
+            _handle_ack(state, message.sender, progress, message.hint_index)
         return
     progress.probe_sent = False
     if progress.state is ProgressState.PROBE or progress.match_index < state.log.last_index:
@@ -361,8 +361,8 @@ def _handle_heartbeat_reply(state: RaftState, message: AppendEntriesReply, progr
 
 def own_writes_durable(state: RaftState) -> None:
     """Count the leader's own entries toward the quorum once they are durable (thesis §10.2.1)."""
-    own = state.tracker.progress.get(state.id)
-    if own is not None and own.acknowledge(state.log.durable_index, state.log):
+    self_progress = state.tracker.progress.get(state.id)
+    if self_progress is not None and self_progress.acknowledge(state.log.durable_index, state.log):
         maybe_commit(state)
     # A membership change's commit index may have just become durable, and can now be announced (``announced_commit``).
     state.flush_needed = True
@@ -376,9 +376,9 @@ def awaits_disk(state: RaftState) -> bool:
     log = state.log
     if log.commit > log.durable_index or log.commit_before_change(state.durability.commit) < log.commit:
         return True
-    on_disk = {node: progress.match_index for node, progress in state.tracker.progress.items()}
-    on_disk[state.id] = log.last_index
-    return committed_index(state.configuration, on_disk.__getitem__) > log.commit
+    match_indexes = {node: progress.match_index for node, progress in state.tracker.progress.items()}
+    match_indexes[state.id] = log.last_index
+    return committed_index(state.configuration, match_indexes.__getitem__) > log.commit
 
 
 def maybe_commit(state: RaftState) -> None:

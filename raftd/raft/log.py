@@ -98,15 +98,15 @@ class Log:
     @property
     def last_term(self) -> int:
         """The term of the last entry; 0 in an empty log."""
-        return self._held_term(self.last_index)
+        return self._term_at(self.last_index)
 
     def term(self, index: int) -> int | None:
         """Return the term at an index, or None if it is out of range. Index 0 has term 0."""
         if index > self.unstable.last_index or index < self.first_index - 1:
             return None
-        return self._held_term(index)
+        return self._term_at(index)
 
-    def _held_term(self, index: int) -> int:
+    def _term_at(self, index: int) -> int:
         unstable = self.unstable
         if index >= unstable.offset:
             return unstable.entries[index - unstable.offset].term
@@ -130,8 +130,8 @@ class Log:
         """
         low = self.first_index - 1
         high = max(low, min(index, self.last_index))
-        hint = max(low, low - 1 + bisect_right(range(low, high + 1), term, key=self._held_term))
-        return hint, self._held_term(hint)
+        hint = max(low, low - 1 + bisect_right(range(low, high + 1), term, key=self._term_at))
+        return hint, self._term_at(hint)
 
     def slice(self, low: int, high: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
         """Return the entries in [low, high) and their size, limited to ``max_bytes`` but at least one entry."""
@@ -140,12 +140,12 @@ class Log:
         offset = self.unstable.offset
         if low < offset:
             stable = self._reader.entries(low, min(high, offset), max_bytes)
-            entries, size = _cut(stable, 0, len(stable), 0, max_bytes)
+            entries, size = _limit_size(stable, 0, len(stable), 0, max_bytes)
             if high <= offset or len(entries) < offset - low:
                 return entries, size
-            more, size = _cut(self.unstable.entries, 0, high - offset, size, max_bytes)
-            return entries + more, size
-        return _cut(self.unstable.entries, low - offset, high - offset, 0, max_bytes)
+            tail, size = _limit_size(self.unstable.entries, 0, high - offset, size, max_bytes)
+            return entries + tail, size
+        return _limit_size(self.unstable.entries, low - offset, high - offset, 0, max_bytes)
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries, first truncating the log at their starting index."""
@@ -159,7 +159,7 @@ class Log:
         """Return the position of the first entry that is missing or has a different term, or ``len(entries)``."""
         last = self.last_index
         for position, entry in enumerate(entries):
-            if entry.index > last or self._held_term(entry.index) != entry.term:
+            if entry.index > last or self._term_at(entry.index) != entry.term:
                 return position
         return len(entries)
 
@@ -201,7 +201,7 @@ class Log:
         """Return whether :meth:`take_committed` would return anything."""
         if self.handed_out >= self.commit or self.unstable.snapshot is not None:
             return False
-        return self.handed_out < self._ready_to_apply(durable_commit)
+        return self.handed_out < self._max_appliable_index(durable_commit)
 
     def take_committed(self, max_bytes: int, durable_commit: int) -> tuple[Entry, ...]:
         """Return the next entries to apply, which are committed and locally durable.
@@ -212,13 +212,13 @@ class Log:
         """
         if not self.has_committed(durable_commit):
             return ()
-        entries, _ = self.slice(self.handed_out + 1, self._ready_to_apply(durable_commit) + 1, max_bytes)
+        entries, _ = self.slice(self.handed_out + 1, self._max_appliable_index(durable_commit) + 1, max_bytes)
         self.handed_out += len(entries)
         while self._changes and self._changes[0] <= self.handed_out:
             self._changes.popleft()
         return entries
 
-    def _ready_to_apply(self, durable_commit: int) -> int:
+    def _max_appliable_index(self, durable_commit: int) -> int:
         return min(self.commit_before_change(durable_commit), self.durable_index)
 
     def commit_before_change(self, after: int) -> int:
@@ -271,7 +271,7 @@ class Log:
 _SCAN_BYTES = 1024 * 1024
 
 
-def _cut(
+def _limit_size(
     entries: Sequence[Entry], start: int, stop: int, size: int, max_bytes: int
 ) -> tuple[tuple[Entry, ...], int]:
     """Return the longest prefix of entries[start:stop] that fits in ``max_bytes``, and the total size.
@@ -304,8 +304,8 @@ class Unstable:
 
     __slots__ = (
         "_durable_below",
+        "_snapshot_pending",
         "_snapshots",
-        "_untaken",
         "_writes",
         "entries",
         "last_index",
@@ -324,7 +324,7 @@ class Unstable:
         """[Ready number, last index that the write makes durable], oldest first."""
         self.snapshot: Snapshot | None = None
         """The latest restored snapshot, until it is durable."""
-        self._untaken = False
+        self._snapshot_pending = False
         """Whether ``snapshot`` has yet to be handed to storage."""
         self._snapshots: deque[tuple[int, Snapshot]] = deque()
         """(Ready number, snapshot) for each snapshot handed to storage, oldest first."""
@@ -349,24 +349,24 @@ class Unstable:
         self.offset = self.taken = snapshot.index + 1
         self.last_index = snapshot.index
         self.snapshot = snapshot
-        self._untaken = True
+        self._snapshot_pending = True
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries, first truncating at their starting index. This may supersede durable entries too."""
-        first = entries[0].index
-        if first > self.last_index + 1:
+        first_index = entries[0].index
+        if first_index > self.last_index + 1:
             raise InvariantViolation(
-                f"a gap between entries: the log ends at {self.last_index}, the new ones begin at {first}"
+                f"a gap between entries: the log ends at {self.last_index}, the new ones begin at {first_index}"
             )
-        if first < self.taken:
+        if first_index < self.taken:
             for write in self._writes:
-                write[1] = min(write[1], first - 1)
-            self.taken = first
-        if first <= self.offset:
-            self.offset = first
+                write[1] = min(write[1], first_index - 1)
+            self.taken = first_index
+        if first_index <= self.offset:
+            self.offset = first_index
             self.entries = list(entries)
         else:
-            del self.entries[first - self.offset :]
+            del self.entries[first_index - self.offset :]
             self.entries.extend(entries)
         self.last_index = self.offset + len(self.entries) - 1
 
@@ -382,15 +382,15 @@ class Unstable:
 
     def take_snapshot(self, number: int) -> Snapshot | None:
         """Like :meth:`take`, for the snapshot. Return None if there is none to write."""
-        if not self._untaken or self.snapshot is None:
+        if not self._snapshot_pending or self.snapshot is None:
             return None
-        self._untaken = False
+        self._snapshot_pending = False
         self._snapshots.append((number, self.snapshot))
         return self.snapshot
 
     def has_untaken(self) -> bool:
         """Return whether any entries or a snapshot have yet to be handed to storage."""
-        return self._untaken or self.taken <= self.last_index
+        return self._snapshot_pending or self.taken <= self.last_index
 
     def durable(self, number: int) -> Snapshot | None:
         """Mark the writes up to Ready ``number`` as durable. Return the latest snapshot among them, if any."""

@@ -102,10 +102,10 @@ def next_configuration(configuration: Configuration, change: ConfChange) -> Conf
     if not voters:
         raise InvalidConfChange("no voter would be left")
     simple = len(voters.symmetric_difference(configuration.voters)) <= 1
-    after = Configuration(tuple(voters), tuple(learners), () if simple else configuration.voters)
-    if after == configuration:
+    result = Configuration(tuple(voters), tuple(learners), () if simple else configuration.voters)
+    if result == configuration:
         raise InvalidConfChange("the members already have these roles")
-    return after
+    return result
 
 
 def propose(state: RaftState, change: ConfChange, data: bytes) -> Proposed:
@@ -162,7 +162,7 @@ def install(state: RaftState, configuration: Configuration) -> None:
         state.tracker.reconfigure(configuration, state.log.last_index, leads=state.role is Role.LEADER)
         state.trace(Event.CONFIGURATION_CHANGED)
     if state.role is not Role.FOLLOWER and not configuration.is_voter(state.id):
-        _step_down_without_vote(state)
+        _step_down_non_voter(state)
     elif state.role is Role.LEADER:
         if state.transfer_target not in (NO_NODE, *configuration.voters):
             state.transfer_target = NO_NODE
@@ -173,7 +173,7 @@ def install(state: RaftState, configuration: Configuration) -> None:
         state.flush_needed = True
 
 
-def _step_down_without_vote(state: RaftState) -> None:
+def _step_down_non_voter(state: RaftState) -> None:
     """Step down because this node is no longer a voter (thesis §4.2.2).
 
     A leader stays until it has applied the change, because the cluster may need it to commit that change.

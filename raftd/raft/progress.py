@@ -102,7 +102,7 @@ class Progress:
         self.watched = False
         """Whether clients are watching the follower, in which case every commit is announced immediately."""
 
-    def _change(self, event: ProgressEvent) -> None:
+    def _transition(self, event: ProgressEvent) -> None:
         """Change state, clear the in-flight window, and resume after the last acknowledged entry."""
         change = PROGRESS_CHANGES[event]
         if self.state not in change.before:
@@ -121,12 +121,12 @@ class Progress:
         """Fall back from REPLICATE to PROBE, since appends may have been lost. Return False in any other state."""
         if self.state is not ProgressState.REPLICATE:
             return False
-        self._change(ProgressEvent.UNREACHABLE)
+        self._transition(ProgressEvent.UNREACHABLE)
         return True
 
     def become_snapshot(self, index: int) -> None:
         """Pause appends while a snapshot up to ``index`` is in flight."""
-        self._change(ProgressEvent.COMPACTED)
+        self._transition(ProgressEvent.COMPACTED)
         self.pending_snapshot = index
 
     def snapshot_reported(self, arrived: bool) -> None:
@@ -137,7 +137,7 @@ class Progress:
         """
         if self.state is ProgressState.SNAPSHOT:
             installed = self.pending_snapshot if arrived else 0
-            self._change(ProgressEvent.STREAM_ENDED)
+            self._transition(ProgressEvent.STREAM_ENDED)
             self.next_index = max(self.match_index, installed) + 1
             self.probe_sent = True
 
@@ -157,14 +157,14 @@ class Progress:
         if self.state is ProgressState.REPLICATE:
             self.inflights.free_to(index)
         elif index >= max(self.match_index, min(self.pending_snapshot, log.first_index - 1)):
-            self._change(ProgressEvent.ACKNOWLEDGED)
+            self._transition(ProgressEvent.ACKNOWLEDGED)
         return advanced
 
     def lost_entries(self) -> None:
         """Record that the follower has lost acknowledged entries. It no longer counts toward a quorum."""
         self.match_index = self.acked_round = 0
         self.recent_active = False
-        self._change(ProgressEvent.LOST_ENTRIES)
+        self._transition(ProgressEvent.LOST_ENTRIES)
 
     def reject(self, rejected_index: int, agree_at_most: int) -> bool:
         """Handle a rejected append, and return whether to send a new probe. Stale rejections are ignored.
@@ -176,7 +176,7 @@ class Progress:
         if self.state is ProgressState.REPLICATE:
             if rejected_index >= self.next_index:
                 return False
-            self._change(ProgressEvent.REFUSED)
+            self._transition(ProgressEvent.REFUSED)
             self.inflights.refused()
             return True
         if self.state is ProgressState.SNAPSHOT or rejected_index != self.next_index - 1:

@@ -79,23 +79,23 @@ class Tracker:
 
     def reset_progress(self, last_index: int) -> None:
         """Reset all progress for a new leader, which probes each follower from the end of its own log."""
-        self.progress = {node: self._unknown(node, last_index) for node in self.configuration.members()}
+        self.progress = {node: self._new_progress(node, last_index) for node in self.configuration.members()}
 
     def reconfigure(self, configuration: Configuration, last_index: int, *, leads: bool) -> None:
         """Switch to a new configuration. Remaining members keep their progress."""
         self.configuration = configuration
         if not leads:
             return
-        known = self.progress
+        previous = self.progress
         self.progress = {}
         for node in configuration.members():
             # Probe a new member with the last entry. With nothing to send, replication would wait for a heartbeat.
-            progress = self.progress[node] = known.get(node) or self._unknown(node, last_index - 1)
+            progress = self.progress[node] = previous.get(node) or self._new_progress(node, last_index - 1)
             progress.is_learner = not configuration.is_voter(node)
             # A new member has had no chance to reply, so treat it as active until the next quorum check.
-            progress.recent_active |= node not in known
+            progress.recent_active |= node not in previous
 
-    def _unknown(self, node: NodeId, last_index: int) -> Progress:
+    def _new_progress(self, node: NodeId, last_index: int) -> Progress:
         return Progress(
             last_index + 1,
             Inflights(self._config.max_inflight_messages, self._config.max_inflight_bytes),
@@ -121,8 +121,8 @@ class Tracker:
 
     def quorum_is_active(self) -> bool:
         """Return whether a quorum has replied since the last call, and reset the activity flags."""
-        own = self._config.id
-        active = [node for node, progress in self.progress.items() if progress.recent_active or node == own]
+        local_id = self._config.id
+        active = [node for node, peer in self.progress.items() if peer.recent_active or node == local_id]
         for progress in self.progress.values():
             progress.recent_active = False
         return has_quorum(self.configuration, active)

@@ -151,8 +151,8 @@ class RaftState:
 
     def has_pending_write(self, ticks: int) -> bool:
         """Return whether a write has been in flight for at least ``ticks``."""
-        since = self.durability.oldest_tick()
-        return since is not None and self.ticks - since >= ticks
+        start_tick = self.durability.oldest_tick()
+        return start_tick is not None and self.ticks - start_tick >= ticks
 
     def send_when_durable(self, message: Message) -> None:
         """Send a message once all earlier writes, such as the vote that it grants, are durable."""
@@ -293,12 +293,12 @@ class UncommittedQuota:
     Only data proposed in the current term counts. Empty entries and those inherited from earlier leaders are free.
     """
 
-    __slots__ = ("_open", "bytes", "limit_bytes")
+    __slots__ = ("_proposals", "bytes", "limit_bytes")
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.bytes = 0
-        self._open: deque[tuple[int, int]] = deque()
+        self._proposals: deque[tuple[int, int]] = deque()
         """(Last index, bytes) of each proposal, oldest first."""
 
     def accepts(self, size_bytes: int) -> bool:
@@ -312,15 +312,15 @@ class UncommittedQuota:
     def add(self, last_index: int, size_bytes: int) -> None:
         """Charge an appended proposal that ends at ``last_index``."""
         if size_bytes:
-            self._open.append((last_index, size_bytes))
+            self._proposals.append((last_index, size_bytes))
             self.bytes += size_bytes
 
     def release_to(self, index: int) -> None:
         """Release the quota of proposals committed up to ``index``."""
-        while self._open and self._open[0][0] <= index:
-            self.bytes -= self._open.popleft()[1]
+        while self._proposals and self._proposals[0][0] <= index:
+            self.bytes -= self._proposals.popleft()[1]
 
     def clear(self) -> None:
         """Reset the quota on gaining or losing leadership."""
-        self._open.clear()
+        self._proposals.clear()
         self.bytes = 0

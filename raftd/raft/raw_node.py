@@ -49,7 +49,7 @@ class RawNode:
         InvariantViolation: ``applied`` is not in the log.
     """
 
-    __slots__ = ("_hard_state", "_number", "_soft_state", "state")
+    __slots__ = ("_hard_state", "_ready_number", "_soft_state", "state")
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class RawNode:
     ) -> None:
         self.state = RaftState(config, configuration, hard_state, log, applied, on_transition, snapshot)
         """The Raft state. The host may read it, but must only modify it through ``RawNode``."""
-        self._number = 0
+        self._ready_number = 0
         self._hard_state = hard_state
         self._soft_state = SoftState(Role.FOLLOWER, self.state.leader)
 
@@ -254,34 +254,34 @@ class RawNode:
         state = self.state
         if state.role is Role.LEADER:
             leader.flush(state)
-        self._number += 1
+        self._ready_number += 1
         soft_state = None
         if self._soft_state_changed():
             soft_state = self._soft_state = SoftState(state.role, state.leader)
-        before = self._hard_state
+        previous = self._hard_state
         hard_state = None
         if self._hard_state_changed():
             hard_state = self._hard_state = state.hard_state()
-        snapshot = state.log.unstable.take_snapshot(self._number)
-        entries = state.log.unstable.take(self._number)
+        snapshot = state.log.unstable.take_snapshot(self._ready_number)
+        entries = state.log.unstable.take(self._ready_number)
         # A new commit index alone needs no fsync, because a leader resends it after a crash. The exception is one that
         # covers a CONF_CHANGE: a node that lost it might need a removed node's vote to elect a leader (see
         # ``Log.take_committed``).
-        promised = (before.term, before.vote) != (state.term, state.vote)
+        term_or_vote_changed = (previous.term, previous.vote) != (state.term, state.vote)
         must_sync = (
             bool(entries)
-            or promised
+            or term_or_vote_changed
             or snapshot is not None
-            or state.log.commit_before_change(before.commit) < state.log.commit
+            or state.log.commit_before_change(previous.commit) < state.log.commit
         )
         if must_sync:
-            state.durability.begin(self._number, state.ticks, hard_state)
+            state.durability.begin(self._ready_number, state.ticks, hard_state)
         messages, held = state.messages, state.held
         if held and not state.durability:
             messages, held = messages + held, []
         reads = state.reads
         ready = Ready(
-            number=self._number,
+            number=self._ready_number,
             soft_state=soft_state,
             hard_state=hard_state,
             entries=entries,
@@ -304,8 +304,8 @@ class RawNode:
 
         Duplicate and older numbers are ignored. Raises ValueError if no such Ready has been issued.
         """
-        if number > self._number:
-            raise ValueError(f"there was no Ready {number}; the last one was {self._number}")
+        if number > self._ready_number:
+            raise ValueError(f"there was no Ready {number}; the last one was {self._ready_number}")
         state = self.state
         state.durability.complete(number)
         installed = state.log.durable(number)
@@ -374,8 +374,8 @@ class RawNode:
             raise NotLeader(self.state.leader)
 
     def _hard_state_changed(self) -> bool:
-        state, known = self.state, self._hard_state
-        return state.log.commit != known.commit or state.term != known.term or state.vote != known.vote
+        state, prev = self.state, self._hard_state
+        return state.log.commit != prev.commit or state.term != prev.term or state.vote != prev.vote
 
     def _soft_state_changed(self) -> bool:
         return self._soft_state.role is not self.state.role or self._soft_state.leader != self.state.leader

@@ -59,9 +59,9 @@ class ReadOnly:
     def confirm(self, number: int) -> None:
         """Confirm the reads in all rounds up to ``number``, which a quorum has acknowledged."""
         while self._rounds and self._rounds[0].number <= number:
-            done = self._rounds.popleft()
-            self._pending.difference_update(done.contexts)
-            self.confirmed.extend(ReadState(context, done.index) for context in done.contexts)
+            round_ = self._rounds.popleft()
+            self._pending.difference_update(round_.contexts)
+            self.confirmed.extend(ReadState(context, round_.index) for context in round_.contexts)
 
     def drop_all(self) -> None:
         """Drop all pending reads after losing leadership."""

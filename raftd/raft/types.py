@@ -116,9 +116,9 @@ class Configuration:
             object.__setattr__(self, name, tuple(sorted(set(getattr(self, name)))))
         if any(node <= NO_NODE for node in self.members()):
             raise ValueError(f"a node id must be positive: {self}")
-        both = set(self.voters) & set(self.learners)
-        if both:
-            raise ValueError(f"a node cannot be both voter and learner: {sorted(both)}")
+        overlap = set(self.voters) & set(self.learners)
+        if overlap:
+            raise ValueError(f"a node cannot be both voter and learner: {sorted(overlap)}")
 
     def is_voter(self, node: NodeId) -> bool:
         """Return whether the node is a voter, including an outgoing one."""

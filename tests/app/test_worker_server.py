@@ -16,7 +16,7 @@ from raftd.app import worker_server
 from raftd.app.bootstrap import create_worker_dir
 from raftd.app.credentials import accept_invitation
 from raftd.app.member_server import MemberServer
-from raftd.app.process import build
+from raftd.app.process import build_server
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
@@ -62,7 +62,7 @@ async def invited(config: NodeConfig) -> JoinFile:
 @asynccontextmanager
 async def working(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
     await accept_invitation(str(config.data_dir), await invited(config))
-    worker = build(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
+    worker = build_server(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)
     await worker.start()
     try:

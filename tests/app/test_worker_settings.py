@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.app.worker_defaults import SLURM_MARGIN_S, apply_defaults, ends_ms, with_suffix
+from raftd.app.worker_defaults import SLURM_MARGIN_S, apply_defaults, deadline_ms, with_suffix
 from raftd.base.config import NodeConfig, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
@@ -130,7 +130,7 @@ def test_the_earlier_one_of_the_two_time_limits_counts(
     before_ms = boottime_ms()
     if has_variable:
         monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 1_000))
-    found_ms = ends_ms(settings(tmp_path, time_limit=time_limit))
+    found_ms = deadline_ms(settings(tmp_path, time_limit=time_limit))
     if left_s is None:
         assert found_ms == 0
     else:

@@ -57,7 +57,7 @@ class Cluster:
                 self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0
             )
             for _ in range(3):
-                await cleanup.clean()
+                await cleanup.collect()
                 await cleanup.delete_files()
                 await cleanup.restore_missing()
 
@@ -141,7 +141,7 @@ async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
     cluster.network.unreadable = {"n3"}
     if restarts:
         cluster.network.start("n3")
-    departures = Decommissioner(cluster.member("n1").as_member(), check_s=0)
+    departures = Decommissioner(cluster.member("n1").as_member(), interval_s=0)
     with pytest.raises(InvalidChange, match=cluster.digest[:12]):
         await departures.check("n3", "", None)
     cluster.network.unreadable.clear()

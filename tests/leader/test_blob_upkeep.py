@@ -36,7 +36,7 @@ class Scene:
         self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
         self.upkeep = BlobRepairer(
             self.member.as_member(),
-            check_s=1e-9,
+            interval_s=1e-9,
             max_backoff_s=1e6,
             lost_after_ms=lost_after_ms,
         )

@@ -31,7 +31,7 @@ class Scene:
         self.directory = FakeDirectory(NAMES[:3])
         self.directory.elect("n1", "n2", "n3", n4="n3")
         self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
-        self.departures = Decommissioner(self.member.as_member(), check_s=1e-3, abandoned_s=0)
+        self.departures = Decommissioner(self.member.as_member(), interval_s=1e-3, idle_timeout_s=0)
 
     async def put(self, data: bytes, *holders: str) -> None:
         for name in holders:

@@ -21,11 +21,11 @@ def name_of(store_id: int) -> str:
     return NAMES.get(store_id, "")
 
 
-def recorder(*, is_first_start: bool = True, events_kept: int = 100) -> RaftEventLog:
+def recorder(*, is_first_start: bool = True, max_events: int = 100) -> RaftEventLog:
     """Return a recorder whose clock shows 1, 2, 3, and so on."""
     clock = count(1)
     return RaftEventLog(
-        name_of, is_first_start=is_first_start, now_us=lambda: next(clock), events_kept=events_kept
+        name_of, is_first_start=is_first_start, now_us=lambda: next(clock), max_events=max_events
     )
 
 
@@ -175,7 +175,7 @@ def test_each_change_of_the_members_is_named() -> None:
 
 
 def test_only_the_latest_events_are_kept() -> None:
-    events = recorder(events_kept=2)
+    events = recorder(max_events=2)
     assert events.since_us == 0
     for term in (1, 2):
         events.on_new_term(term, term)

@@ -73,7 +73,7 @@ MUTANTS = (
     _mutant(
         "do not ask members that only the answers name",
         "all members confirm a copy, also those that it does not know",
-        Edit(ASKING, "if new.store_id not in known}", "if False}"),
+        Edit(ASKING, "if node.store_id not in peers}", "if False}"),
         MOVING_TESTS,
     ),
     _mutant(

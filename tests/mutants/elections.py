@@ -85,7 +85,7 @@ MUTANTS = (
             Edit(
                 ELECTION,
                 "    # `own_vote_durable` counts the self-vote once it is persisted.\n",
-                "    _count(state, state.tracker.record_vote(state.id, granted=True))\n",
+                "    _on_vote_result(state, state.tracker.record_vote(state.id, granted=True))\n",
             ),
             blind("role"),
         ),
@@ -93,7 +93,7 @@ MUTANTS = (
     Mutant(
         "count a late pre-vote",
         "a pre-vote counts only for the term for which it was requested",
-        (Edit(ELECTION, "if state.role is expected and not late:", "if state.role is expected:"),),
+        (Edit(ELECTION, "if state.role is expected and not is_stale:", "if state.role is expected:"),),
         checks=(TESTS,),
         tests=TESTED,
     ),
@@ -157,7 +157,7 @@ MUTANTS = (
     Mutant(
         "do not answer an old leader",
         "a leader with a lower term gets an answer, or a node with a higher term could never rejoin",
-        (Edit(CORE, "        _answer_stale(state, message)\n        return\n", "        return\n"),),
+        (Edit(CORE, "        _reject_stale(state, message)\n        return\n", "        return\n"),),
     ),
     Mutant(
         "stay leader without a quorum",
@@ -185,7 +185,7 @@ MUTANTS = (
         (
             Edit(
                 STATE,
-                "return since is not None and self.ticks - since >= ticks",
+                "return start_tick is not None and self.ticks - start_tick >= ticks",
                 "return False",
             ),
         ),

@@ -239,8 +239,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/clock.py",
-                "self._clock.monotonic_ms() - self._seen_at_ms",
-                "self._clock.wall_ms() - self._seen_at_ms",
+                "self._clock.monotonic_ms() - self._observed_at_ms",
+                "self._clock.wall_ms() - self._observed_at_ms",
             ),
         ),
         checks=WHERE,
@@ -348,7 +348,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/leader/membership.py",
-                "            and target is not None\n            and row.match_index >= target\n",
+                "            and target is not None\n            and peer.match_index >= target\n",
                 "",
             ),
         ),
@@ -433,7 +433,9 @@ MUTANTS = (
         "a node that is stopping begins no new snapshot",
         (
             Edit(
-                NODE_SNAPSHOTS, "if self._closed or self._taking is not None:", "if self._taking is not None:"
+                NODE_SNAPSHOTS,
+                "if self._closed or self._save_task is not None:",
+                "if self._save_task is not None:",
             ),
         ),
         checks=(TESTS,),
@@ -472,8 +474,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/membership_monitor.py",
-                "if members and members != connected_to:",
-                "if members and not connected_to:",
+                "if members and members != peers:",
+                "if members and not peers:",
             ),
         ),
         checks=WHERE,

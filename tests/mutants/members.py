@@ -176,7 +176,7 @@ MUTANTS = (
         (
             Edit(
                 RECONFIGURATION,
-                "not configuration.is_voter(state.id):\n        _step_down_without_vote(state)",
+                "not configuration.is_voter(state.id):\n        _step_down_non_voter(state)",
                 "not configuration.is_voter(state.id):\n        pass",
             ),
             blind("role"),
@@ -204,8 +204,8 @@ MUTANTS = (
         (
             Edit(
                 CORE,
-                "            election.learn_commit(state, message)\n        _answer_stale(state, message)\n",
-                "            pass\n        _answer_stale(state, message)\n",
+                "            election.learn_commit(state, message)\n        _reject_stale(state, message)\n",
+                "            pass\n        _reject_stale(state, message)\n",
             ),
         ),
         checks=(TESTS,),

@@ -28,7 +28,7 @@ MUTANTS = (
         (
             Edit(
                 LOG,
-                "if entry.index > last or self._held_term(entry.index) != entry.term:",
+                "if entry.index > last or self._term_at(entry.index) != entry.term:",
                 "if entry.index > min(last, self.commit):",
             ),
         ),
@@ -99,8 +99,8 @@ MUTANTS = (
             ),
             Edit(
                 LEADER,
-                "if own is not None and own.acknowledge(state.log.durable_index, state.log):",
-                "if own is not None:",
+                "if self_progress is not None and self_progress.acknowledge(state.log.durable_index, state.log):",
+                "if self_progress is not None:",
             ),
             blind("progress"),
         ),
@@ -191,7 +191,7 @@ MUTANTS = (
             Edit(
                 LOG,
                 "            for write in self._writes:\n"
-                "                write[1] = min(write[1], first - 1)\n            self.taken",
+                "                write[1] = min(write[1], first_index - 1)\n            self.taken",
                 "            self.taken",
             ),
         ),

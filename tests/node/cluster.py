@@ -315,7 +315,7 @@ class Member:
 
     def end_lease(self, name: str) -> None:
         """Let the lease that this leader has granted to a node run out. Longer leases of its attempts go on."""
-        book = self.leadership.leases._book
+        book = self.leadership.leases._table
         assert book is not None, f"{self.name} does not lead"
         book._deadlines[name, self.state.nodes[name].incarnation] = book._earliest_ms = -LEASE_MS
 

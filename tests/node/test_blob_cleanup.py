@@ -63,7 +63,7 @@ class Scene:
 
     async def clean(self, name: str, times: int = 2) -> None:
         for _ in range(times):
-            await self._cleanups[name].clean()
+            await self._cleanups[name].collect()
             await self._cleanups[name].delete_files()
             await self._cleanups[name].restore_missing()
 
@@ -204,9 +204,9 @@ async def test_a_worker_deletes_idle_copies_when_no_task_can_have_their_paths(tm
     idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
     now_ms += IDLE_MS
     for _ in range(3):
-        await cleanup.clean()
+        await cleanup.collect()
     assert local.stat(idle.digest) is not None
     running = frozenset({FencingToken(1, 2)})
     await local.path(used.digest)
-    await cleanup.clean()
+    await cleanup.collect()
     assert [one.ref for one in local.disk.list()] == [used]

@@ -140,13 +140,13 @@ async def test_batches_are_limited_in_bytes_and_commands_but_never_empty() -> No
     book = ProposalTracker()
     for size in (MAX_BATCH_BYTES * 2, MAX_BATCH_BYTES - 10, 10, 1):
         book.add(a_proposal(size_bytes=size))
-    assert [len(book.take(0)) for _ in range(4)] == [1, 2, 1, 0]
+    assert [len(book.dequeue(0)) for _ in range(4)] == [1, 2, 1, 0]
     for commands in (MAX_CLIENT_COMMANDS - 1, 1, 1, MAX_CLIENT_COMMANDS + 1, 1):
         book.add(a_proposal(commands=commands))
-    assert [len(book.take(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
+    assert [len(book.dequeue(0)) for _ in range(5)] == [2, 1, 1, 1, 0]
     for commands in (MAX_INTERNAL_COMMANDS - 1, 1, 1):
         book.add(an_end(commands=commands))
-    assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
+    assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
 
 
 async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> None:
@@ -155,7 +155,7 @@ async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> 
         proposal = a_proposal()
         proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
         book.add(proposal)
-    assert [len(book.take(0)) for _ in range(3)] == [2, 1, 0]
+    assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
 
 
 async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None:
@@ -164,7 +164,7 @@ async def test_each_entry_takes_some_ends_and_some_commands_of_clients() -> None
     ends = [an_end(commands=MAX_INTERNAL_COMMANDS) for _ in range(100)]
     for proposal in flood + ends:
         book.add(proposal)
-    assert [book.take(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
+    assert [book.dequeue(0) for _ in flood] == [list(pair) for pair in zip(ends, flood, strict=True)]
 
 
 @pytest.mark.parametrize("clients_flood", [False, True])
@@ -178,13 +178,13 @@ async def test_a_backlog_stays_in_its_queue_so_that_the_other_queue_can_overtake
         book.add(proposal)
     index = 0
     while book.is_due(0):
-        book.appended(index := index + 1, 1, book.take(0))
+        book.appended(index := index + 1, 1, book.dequeue(0))
     assert 1 < index < 5
     book.add(other)
     assert book.is_due(0)
-    assert book.take(0) == [other]
+    assert book.dequeue(0) == [other]
     book.applied(1, 1, ())
-    assert book.take(0)[0] is next(one for one in flood if not one.appended)
+    assert book.dequeue(0)[0] is next(one for one in flood if not one.appended)
     book.appended(index + 1, 1, flood[50:])
     assert not book.is_due(0)
     book.fail_appended(OutcomeUnknown("lost"))
@@ -196,7 +196,7 @@ async def test_a_plan_never_overtakes_an_end_whatever_commands_it_has() -> None:
     queued = [an_end(commands=MAX_INTERNAL_COMMANDS), an_end(), replace(a_proposal(), internal=True)]
     for proposal in queued:
         book.add(proposal)
-    assert book.take(0) + book.take(0) == queued
+    assert book.dequeue(0) + book.dequeue(0) == queued
 
 
 async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the_limit() -> None:
@@ -210,8 +210,8 @@ async def test_the_queue_for_client_proposals_is_limited_and_the_error_names_the
     assert refused.value.retryable
     end = an_end()
     book.add(end)
-    assert book.take(0) == [end]
-    assert book.take(0) == queued[:1]
+    assert book.dequeue(0) == [end]
+    assert book.dequeue(0) == queued[:1]
     book.add(a_proposal(size_bytes=part))
     book.reject_clients(TooManyUncommitted("full"))
     assert isinstance(queued[1].done.exception(), TooManyUncommitted)
@@ -225,7 +225,7 @@ async def test_expired_and_cancelled_proposals_are_skipped() -> None:
     for proposal in (late, gone, kept):
         book.add(proposal)
     gone.done.cancel()
-    assert book.take(now=2) == [kept]
+    assert book.dequeue(now=2) == [kept]
     assert isinstance(late.done.exception(), DeadlinePassed)
     assert not len(book)
 
@@ -462,7 +462,7 @@ def test_a_page_begins_at_its_index_and_has_only_whole_entries() -> None:
 
 
 def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
-    history = ChangeFeed(changes_kept=3)
+    history = ChangeFeed(max_changes=3)
     for index in range(1, 7):
         history.on_effects(index, [a_change(index)])
     page = history.page(2, 100)
@@ -473,7 +473,7 @@ def test_a_page_reports_a_gap_if_older_changes_were_dropped() -> None:
 
 
 def test_the_changes_do_not_keep_large_tasks_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.node.change_feed.KEPT_BYTES", 100_000)
+    monkeypatch.setattr("raftd.node.change_feed.MAX_BYTES", 100_000)
     history = ChangeFeed()
     for index in range(1, 7):
         task = a_task_change(index, index).task
@@ -496,5 +496,5 @@ async def test_a_follower_wakes_only_for_its_subjects() -> None:
         assert await asyncio.wait_for(waiting, 30) == 6, "the changes are read from the first one on"
         waiting = asyncio.create_task(follower.changed())
         await asyncio.sleep(0)
-        history.restart(20)
+        history.reset(20)
         assert history.page(await asyncio.wait_for(waiting, 30), 5).gap

@@ -31,10 +31,10 @@ async def test_a_node_reports_that_its_loop_is_late() -> None:
 async def test_a_delay_is_noticed_if_another_event_runs_the_loop_first() -> None:
     clock = SystemClock()
     ticks = Ticker(clock, 10, lambda: None)
-    ticks.sleep(0)
+    ticks.schedule(0)
     until_s = time.monotonic() + 0.2
     wait_until(lambda: time.monotonic() > until_s, 10, "the process to be blocked for 200 ms")
-    ticks.take()
-    ticks.sleep(0)
+    ticks.advance()
+    ticks.schedule(0)
     ticks.stop()
     assert ticks.lag.max_ms >= 100

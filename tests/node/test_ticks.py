@@ -31,20 +31,20 @@ async def test_planned_sleep_counts_as_time_and_a_stall_does_not(
 ) -> None:
     clock = ShiftedClock()
     counted = Ticker(clock, TICK_MS, lambda: None)
-    counted.sleep(quiet)
+    counted.schedule(quiet)
     clock.shift_ms += ticks * TICK_MS
-    assert counted.take() == passed
-    assert counted.take() == ElapsedTicks(0, 0, 0)
+    assert counted.advance() == passed
+    assert counted.advance() == ElapsedTicks(0, 0, 0)
     counted.stop()
 
 
 async def test_a_later_sleep_does_not_wake_the_loop_earlier() -> None:
     clock, woken = ShiftedClock(), asyncio.Event()
     ticks = Ticker(clock, 10, woken.set)
-    ticks.sleep(0)
-    ticks.sleep(TICK_MS)
+    ticks.schedule(0)
+    ticks.schedule(TICK_MS)
     await eventually(lambda: clock.monotonic_ms() > ticks.last_ms + 30, 10, "three ticks")
     assert not woken.is_set()
-    ticks.sleep(0)
+    ticks.schedule(0)
     await asyncio.wait_for(woken.wait(), 10)
     ticks.stop()

@@ -105,14 +105,14 @@ def test_nothing_is_visible_or_sent_before_its_write_is_durable() -> None:
     writes, around = made()
     writes.write(a_ready(1, entry=1, held=True))
     writes.write(a_ready(2, entry=2, held=True))
-    assert writes.take_durable() == (0, [])
+    assert writes.drain_durable() == (0, [])
     assert [told[0] for told in around.taken()] == ["submit", "submit"]
     writes.durable(1)
-    assert writes.take_durable() == (1, [])
+    assert writes.drain_durable() == (1, [])
     assert around.taken() == [("visible", 1), ("send", 1)]
     writes.durable(2)
     writes.durable(1)  # late completions change nothing
-    assert writes.take_durable() == (2, [])
+    assert writes.drain_durable() == (2, [])
     assert around.taken() == [("visible", 2), ("send", 1)]
 
 
@@ -120,24 +120,24 @@ def test_messages_that_need_no_write_are_sent_at_once_unless_a_write_is_in_progr
     writes, around = made()
     writes.write(a_ready(1, commit=4))
     writes.write(a_ready(2, held=True))
-    assert writes.take_durable() == (2, [])
+    assert writes.drain_durable() == (2, [])
     assert around.taken() == [("send", 1)], "the commit index is still not written"
     writes.write(a_ready(3, entry=5))
     writes.write(a_ready(4, held=True))
-    assert writes.take_durable() == (0, [])
+    assert writes.drain_durable() == (0, [])
     assert around.taken() == [("submit", 3, 4, 1, True), ("submit", 4, None, 0, False)]
     writes.durable(4)
-    assert writes.take_durable() == (4, [])
+    assert writes.drain_durable() == (4, [])
     assert around.taken() == [("visible", 5), ("send", 1)]
 
 
 def test_a_vote_waits_for_its_write() -> None:
     writes, around = made()
     writes.write(a_ready(1, commit=1, held=True, sync=True))
-    assert writes.take_durable() == (0, [])
+    assert writes.drain_durable() == (0, [])
     assert around.taken() == [("submit", 1, 1, 0, True)]
     writes.durable(1)
-    assert writes.take_durable() == (1, [])
+    assert writes.drain_durable() == (1, [])
     assert around.taken() == [("send", 1)]
 
 

@@ -248,7 +248,7 @@ async def test_a_snapshot_ends_the_streams(tmp_path: Path) -> None:
         client = Client(leader)
         await client.submit(a_task("a"))
         await eventually(client.replies, 10, "it is accepted")
-        leader.member.awaited.restart()
+        leader.member.awaited.reset()
         assert (await client.failure())["raftd-error"] == "unavailable"
         await executor.detach()
 

@@ -124,7 +124,7 @@ class NodeBlobs:
         idle_ms = round(1000 * GRACE_S)
         return (
             BlobRepairer(member, max_backoff_s=6.0, lost_after_ms=10_000),
-            Decommissioner(member, abandoned_s=3.0),
+            Decommissioner(member, idle_timeout_s=3.0),
             BlobGarbageCollector(
                 member,
                 self._write_barrier,

@@ -322,7 +322,7 @@ class SimulatedNode:
         self.own_membership = MembershipMonitor(self.member, self.directory, self._set_peers)
         self.leadership = Leadership(self.member)
         self.sessions = self.leadership.sessions
-        self.history = ChangeFeed(plan.changes_kept)
+        self.history = ChangeFeed(plan.max_changes)
         self.history.listen_to(self.applier)
 
     def _make_executor(self, plan: Plan) -> None:
@@ -379,7 +379,7 @@ class SimulatedNode:
         self.process.start(self.membership.run)
         self.process.start(self.departures.run)
         self.process.start(self.comparison.run)
-        self.process.start(self.comparison.propose)
+        self.process.start(self.comparison.propose_checks)
         if self.world.plan.blobs:
             self.process.start(self.upkeep.run)
             self.process.start(self.cleanup.run)

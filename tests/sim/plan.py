@@ -116,7 +116,7 @@ class Plan:
     max_uncommitted_bytes: int = 64 * 1024 * 1024
     max_committed_bytes_per_ready: int = 256 * 1024
     segment_bytes: int = 16 * 1024
-    changes_kept: int = 1000
+    max_changes: int = 1000
     snapshot_entries: int = 1 << 40
     kept_entries: int = 3
     chunk_bytes: int = 256 * 1024

@@ -100,7 +100,7 @@ class AdmissionControl:
             )
         if node is not None and node.dismissal and node.incarnation != hello.incarnation:
             raise Unavailable(still_leaving_error(node).message)  # a Welcome would make it look ready
-        if self._leases.given_up(hello.name, hello.incarnation) or (
+        if self._leases.is_revoked(hello.name, hello.incarnation) or (
             node is not None
             and same_store
             and node.incarnation == hello.incarnation

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.routing.connections import Connections, Pick, Req, Res
-from raftd.app.components import Fatal
+from raftd.app.components import FatalHandler
 from raftd.app.member_server import MemberServer
 from raftd.app.worker_server import WorkerServer
 from raftd.base.config import NodeConfig
@@ -139,7 +139,7 @@ class Node(Faults):
         assert isinstance(self.member.leadership, HeldLeadership)
         return self.member.leadership
 
-    async def start(self, fatal: Fatal, is_up: Callable[[int], bool]) -> None:
+    async def start(self, fatal: FatalHandler, is_up: Callable[[int], bool]) -> None:
         """Start the node with its data directory, for the first time or again.
 
         Args:
