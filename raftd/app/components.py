@@ -144,7 +144,7 @@ class NodeComponents:
             lambda: [RemoteNode(peer.name, peer.store_id, peer.address) for peer in members() if peer.voter],
             self.client,
         )
-        self.exit_stack.push_async_callback(replicator.finish)
+        self.exit_stack.push_async_callback(replicator.flush)
         self.spawn(replicator.run())
         return replicator
 

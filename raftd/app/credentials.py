@@ -112,7 +112,7 @@ async def accept_invitation(data_dir: str, invitation: JoinFile, wait_ms: int = 
     # Never roll back to the keys in a stale join file: a removed member may still hold them.
     if b"BEGIN CERTIFICATE" in pem and not is_newer(trusted, read_trusted(data_dir)):
         trusted = read_trusted(data_dir)
-    token = InvitationToken.read(invitation.token.encode())
+    token = InvitationToken.parse(invitation.token.encode())
     now = datetime.now(UTC)
     if is_usable(pem, trusted, now) and token and read_subject(pem).invitation == token.invitation:
         write_trusted(RealFileSystem(), data_dir, trusted)

@@ -90,7 +90,7 @@ class WorkerServer:
         )
         service = WorkerService(self.node, self.members, self._renew_certificate)
         services = Services(
-            scheduler=service, admin=service, blobs=service, stores=self.members, callers=service
+            scheduler=service, admin=service, blobs=service, stores=self.members, verifier=service
         )
         self._rpc = RpcServer(config.listen, common.local, common.faults, self.members, services)
 
@@ -171,7 +171,7 @@ class WorkerServer:
         if self._config.temporary:
             await self._drain_output()
         else:
-            await self._replicator.finish()
+            await self._replicator.flush()
         if self._should_release_lease:
             await self.executor.release_lease()
 
@@ -212,7 +212,7 @@ class WorkerServer:
                 self._token = join_file.token
                 self._common.local.tls.renew(read_certificate(path), read_trusted(path))
             except RaftdError as error:
-                failures.once(
+                failures.log(
                     logging.WARNING, f"certificate renewal after key rotation failed: {error.message}"
                 )
             self._keys_rotated.clear()

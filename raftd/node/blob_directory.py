@@ -96,14 +96,14 @@ class RemoteDirectory:
             RaftdError: the request failed on every voter.
         """
         try:
-            return await self._try_voters(lambda name: self._client.record(name, digest, REQUEST_TIMEOUT_S))
+            return await self._try_voters(lambda name: self._client.stat(name, digest, REQUEST_TIMEOUT_S))
         except BlobNotFound:
             return None
 
     async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.RecordHolders``."""
         self._next_voters = await self._try_voters(
-            lambda name: self._client.enter(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
+            lambda name: self._client.record_holders(name, ref, holders, task_id, REQUEST_TIMEOUT_S)
         )
 
     async def _try_voters(self, request: Callable[[str], Awaitable[T]]) -> T:

@@ -119,7 +119,9 @@ class ConsistencyChecker:
 
     async def _exchange(self, store_id: NodeId, local: StateDigest) -> None:
         try:
-            self._add_digest(store_id, await self._member.client.exchange(store_id, local, RPC_TIMEOUT_S))
+            self._add_digest(
+                store_id, await self._member.client.exchange_digest(store_id, local, RPC_TIMEOUT_S)
+            )
         except RaftdError as error:
             # A member that is down initiates the exchange itself when it restarts and applies the entry.
             log.debug("failed to exchange state digests with store %016x: %s", store_id, error.message)

@@ -65,7 +65,7 @@ class MemberClient(Protocol):
     async def read_index(self, leader: raft.NodeId, timeout_s: float) -> int:
         """Return the index that this node must apply before it serves a linearizable read."""
 
-    async def exchange(self, member: raft.NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
+    async def exchange_digest(self, member: raft.NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
         """Send the local state digest to a member, and return the member's."""
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:

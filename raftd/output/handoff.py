@@ -24,7 +24,7 @@ class OutputHandoff:
         self._logs = logs
         self._replicas = replicas
         self._client = client
-        self._is_stored: dict[RemoteNode, dict[AttemptKey, bool]] = {}
+        self._results: dict[RemoteNode, dict[AttemptKey, bool]] = {}
 
     async def run(
         self, voters: Sequence[RemoteNode], replica_count: int
@@ -35,7 +35,7 @@ class OutputHandoff:
         pending = sorted(
             (*local_outputs(self._logs), *self._replicas.outputs()), key=lambda item: item.key, reverse=True
         )
-        results = [self._is_stored.setdefault(voter, {}) for voter in voters]
+        results = [self._results.setdefault(voter, {}) for voter in voters]
 
         def needs_replica(key: AttemptKey) -> bool:
             return sum(stored.get(key, False) for stored in results) < replica_count

@@ -66,12 +66,12 @@ class OutputBatch:
     """A planned batch whose data has not been read yet.
 
     Attributes:
-        ended_ns: the receiver's watermark (see ``Outbox``) once it has this batch and all earlier ones.
+        finished_ns: the receiver's watermark (see ``Outbox``) once it has this batch and all earlier ones.
         pieces: (piece, file, offset in the file) triples.
         size_bytes: the total payload size.
     """
 
-    ended_ns: int
+    finished_ns: int
     pieces: list[tuple[Piece, Path, int]] = field(default_factory=list)
     size_bytes: int = 0
 
@@ -93,18 +93,18 @@ class OutputBatch:
 
 
 class StoredOutput(NamedTuple):
-    """The location of a finished attempt's output on the local disk. ``ended_ns`` is 0 for a replica."""
+    """The location of a finished attempt's output on the local disk. ``finished_ns`` is 0 for a replica."""
 
     key: AttemptKey
     segments: SegmentMap
     locate: Locator
-    ended_ns: int = 0
+    finished_ns: int = 0
 
 
 def local_outputs(logs: OutputStore, after_ns: int = 0) -> Iterator[StoredOutput]:
     """Yield the output of local attempts that finished after ``after_ns``, oldest first."""
-    for key, ended in logs.ended_after(after_ns):
-        yield StoredOutput(key, ended.segments, partial(logs.locate, key), ended.ended_ns)
+    for key, output in logs.finished_after(after_ns):
+        yield StoredOutput(key, output.segments, partial(logs.locate, key), output.finished_ns)
 
 
 def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iterator[OutputBatch]:
@@ -121,19 +121,19 @@ def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iter
             size = min(PIECE_BYTES, segment.size - offset)
             if batch.size_bytes + size > BATCH_BYTES or len(batch.pieces) >= BATCH_PIECES:
                 yield batch
-                batch = OutputBatch(batch.ended_ns)
+                batch = OutputBatch(batch.finished_ns)
             piece = Piece(*output.key, stream, segment.start + offset, size, len(spans))
             path, file_offset = output.locate(stream, segment.start)
             batch.pieces.append((piece, path, file_offset + offset))
             batch.size_bytes += size
-        batch.ended_ns = output.ended_ns
+        batch.finished_ns = output.finished_ns
     yield batch
 
 
 class Outbox:
     """Tracks replication progress per peer, across restarts.
 
-    Output is replicated in completion order, so one *watermark* per peer is enough: the ``ended_ns`` of the last output
+    Output is replicated in completion order, so one *watermark* per peer is enough: the ``finished_ns`` of the last output
     that it received (see ``store.FinishedOutput``). The watermark is persisted as the mtime of an empty file.
     """
 
@@ -144,7 +144,7 @@ class Outbox:
     @property
     def is_empty(self) -> bool:
         """Whether this node has no finished output."""
-        return not self._logs.latest_ended_ns
+        return not self._logs.last_finished_ns
 
     def watermark_ns(self, store_id: int) -> int | None:
         """Return a peer's watermark, or None if the peer is caught up."""
@@ -154,18 +154,18 @@ class Outbox:
             except OSError:  # resending is idempotent
                 self._watermarks[store_id] = 0
         watermark_ns = self._watermarks[store_id]
-        return watermark_ns if watermark_ns < self._logs.latest_ended_ns else None
+        return watermark_ns if watermark_ns < self._logs.last_finished_ns else None
 
     def batches(self, watermark_ns: int) -> Iterator[OutputBatch]:
         """Yield batches of all output after the watermark, oldest first."""
         return make_batches(local_outputs(self._logs, watermark_ns), watermark_ns)
 
-    def confirm(self, store_id: int, batch: OutputBatch) -> None:
+    def advance(self, store_id: int, batch: OutputBatch) -> None:
         """Advance a peer's watermark after it has stored a batch."""
-        self._watermarks[store_id] = batch.ended_ns
+        self._watermarks[store_id] = batch.finished_ns
         with suppress(OSError):  # best effort: at worst, output is resent after a restart
             self._watermark_file(store_id).touch(0o600)
-            os.utime(self._watermark_file(store_id), ns=(batch.ended_ns, batch.ended_ns))
+            os.utime(self._watermark_file(store_id), ns=(batch.finished_ns, batch.finished_ns))
 
     def _watermark_file(self, store_id: int) -> Path:
         return self._logs.directory / f"copied-to-{store_id:016x}"
@@ -188,15 +188,15 @@ class Replica:
 
 def batch_attempts(batch: bytes) -> set[AttemptKey]:
     """Return the attempts in a batch. Raises ``InvalidRequest`` if it is malformed."""
-    line = batch[: batch.find(b"\n") + 1]
-    return {(piece.task_id, piece.attempt) for piece in _parse(line, len(batch))}
+    header = batch[: batch.find(b"\n") + 1]
+    return {(piece.task_id, piece.attempt) for piece in _parse_header(header, len(batch))}
 
 
 def filter_batch(batch: bytes, attempts: set[AttemptKey]) -> bytes:
     """Return a batch restricted to ``attempts``. Raises ``InvalidRequest`` if it is malformed."""
     end = batch.find(b"\n") + 1
     selected = []
-    for piece in _parse(batch[:end], len(batch)):
+    for piece in _parse_header(batch[:end], len(batch)):
         end += piece.size
         if (piece.task_id, piece.attempt) in attempts:
             selected.append((piece, batch[end - piece.size : end]))
@@ -224,22 +224,22 @@ class ReplicaStore:
         self._replicas: dict[AttemptKey, Replica] = {}
         self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = OrderedDict()  # (size, attempts)
         self._total_bytes = 0
-        self._latest = 0  # absolute value of the last sequence number
+        self._last_batch_id = 0  # absolute value of the last sequence number
 
     def load(self) -> None:
         """Rebuild the index from disk, deleting batches torn by a crash."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
-        for number in sorted(
+        for batch_id in sorted(
             int(name) for name in os.listdir(self._directory) if name.removeprefix("-").isdecimal()
         ):
-            with self._path(number).open("rb") as file:
-                line = file.readline()
+            with self._path(batch_id).open("rb") as file:
+                header = file.readline()
                 size_bytes = os.fstat(file.fileno()).st_size
             try:
-                self._add(number, _parse(line, size_bytes), len(line), size_bytes)
+                self._add(batch_id, _parse_header(header, size_bytes), len(header), size_bytes)
             except InvalidRequest:
-                self._path(number).unlink()
-            self._latest = max(self._latest, abs(number))
+                self._path(batch_id).unlink()
+            self._last_batch_id = max(self._last_batch_id, abs(batch_id))
 
     async def store(self, batch: bytes, *, is_handed_over: bool = False) -> None:
         """Store a batch. No-op if all its pieces are already present.
@@ -254,21 +254,21 @@ class ReplicaStore:
         """
         if is_handed_over:
             batch = filter_batch(batch, self._select_fitting(batch))
-        line = batch[: batch.find(b"\n") + 1]
-        pieces = _parse(line, len(batch))
-        if all(self._has(piece) for piece in pieces):
+        header = batch[: batch.find(b"\n") + 1]
+        pieces = _parse_header(header, len(batch))
+        if all(self._has_piece(piece) for piece in pieces):
             return
         # Cancelling the RPC does not stop the writer thread. The file must still be indexed, or it would leak.
-        await asyncio.shield(self._write_and_add(batch, pieces, len(line), is_oldest=is_handed_over))
+        await asyncio.shield(self._write_and_add(batch, pieces, len(header), is_oldest=is_handed_over))
 
     def _select_fitting(self, batch: bytes) -> set[AttemptKey]:
         """Return the attempts in a batch that fit without eviction."""
-        line = batch[: batch.find(b"\n") + 1]
+        header = batch[: batch.find(b"\n") + 1]
         sizes: Counter[AttemptKey] = Counter()
-        for piece in _parse(line, len(batch)):
+        for piece in _parse_header(header, len(batch)):
             sizes[piece.task_id, piece.attempt] += piece.size
         free_count = self._max_attempts - len(self._replicas)
-        free_bytes = self._max_bytes - self._total_bytes - len(line)
+        free_bytes = self._max_bytes - self._total_bytes - len(header)
         fitting = set()
         for key, size in sizes.items():
             if size <= free_bytes and (free_count or key in self._replicas):
@@ -280,16 +280,16 @@ class ReplicaStore:
     async def _write_and_add(
         self, batch: bytes, pieces: list[Piece], offset: int, *, is_oldest: bool
     ) -> None:
-        self._latest += 1
-        number = -self._latest if is_oldest else self._latest
+        self._last_batch_id += 1
+        batch_id = -self._last_batch_id if is_oldest else self._last_batch_id
         try:
-            await asyncio.to_thread(self._write, number, batch)
+            await asyncio.to_thread(self._write, batch_id, batch)
         except OSError:
-            self._path(number).unlink(missing_ok=True)
+            self._path(batch_id).unlink(missing_ok=True)
             raise
-        self._add(number, pieces, offset, len(batch), is_oldest=is_oldest)
+        self._add(batch_id, pieces, offset, len(batch), is_oldest=is_oldest)
 
-    def _has(self, piece: Piece) -> bool:
+    def _has_piece(self, piece: Piece) -> bool:
         replica = self._replicas.get((piece.task_id, piece.attempt))
         return replica is not None and (piece.stream, piece.start) in replica.locations
 
@@ -311,18 +311,18 @@ class ReplicaStore:
                 yield StoredOutput(key, replica.segments, partial(self._locate, replica))
 
     def _locate(self, replica: Replica, stream: str, start: int) -> tuple[Path, int]:
-        number, offset = replica.locations[stream, start]
-        return self._path(number), offset
+        batch_id, offset = replica.locations[stream, start]
+        return self._path(batch_id), offset
 
-    def _path(self, number: int) -> Path:
-        return self._directory / str(number)
+    def _path(self, batch_id: int) -> Path:
+        return self._directory / str(batch_id)
 
-    def _write(self, number: int, batch: bytes) -> None:
-        with open(self._path(number), "xb", opener=partial(os.open, mode=0o600)) as file:
+    def _write(self, batch_id: int, batch: bytes) -> None:
+        with open(self._path(batch_id), "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(batch)
 
     def _add(
-        self, number: int, pieces: list[Piece], offset: int, size_bytes: int, *, is_oldest: bool = False
+        self, batch_id: int, pieces: list[Piece], offset: int, size_bytes: int, *, is_oldest: bool = False
     ) -> None:
         """Index a batch whose payload starts at file offset ``offset``, then enforce the retention limits."""
         keys = set()
@@ -338,11 +338,11 @@ class ReplicaStore:
                     # Two nodes may send the same output concurrently, so pieces can arrive out of order.
                     segments = replica.segments.setdefault(piece.stream, [])
                     insort(segments, Segment(piece.start, piece.size), key=lambda segment: segment.start)
-                replica.locations[position] = (number, offset)
+                replica.locations[position] = (batch_id, offset)
                 replica.is_complete = len(replica.locations) == piece.piece_count
             offset += piece.size
-        self._batches[number] = (size_bytes, keys)
-        self._batches.move_to_end(number, last=not is_oldest)
+        self._batches[batch_id] = (size_bytes, keys)
+        self._batches.move_to_end(batch_id, last=not is_oldest)
         self._total_bytes += size_bytes
         while self._batches and (
             len(self._replicas) > self._max_attempts or self._total_bytes > self._max_bytes
@@ -350,23 +350,23 @@ class ReplicaStore:
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:
-        number, (size_bytes, keys) = self._batches.popitem(last=False)
+        batch_id, (size_bytes, keys) = self._batches.popitem(last=False)
         self._total_bytes -= size_bytes
-        self._path(number).unlink(missing_ok=True)
+        self._path(batch_id).unlink(missing_ok=True)
         for key in keys:
             self._replicas.pop(key, None)
 
 
-def _parse(line: bytes, size_bytes: int) -> list[Piece]:
+def _parse_header(header: bytes, size_bytes: int) -> list[Piece]:
     """Parse a batch header.
 
     Raises:
         InvalidRequest: the header is corrupt or does not match ``size_bytes``.
     """
     try:
-        pieces = _PIECES.decode(line)
+        pieces = _PIECES.decode(header)
     except msgspec.DecodeError as error:
         raise InvalidRequest(f"this is not a batch of output: {error}") from None
-    if len(line) + sum(piece.size for piece in pieces) != size_bytes:
+    if len(header) + sum(piece.size for piece in pieces) != size_bytes:
         raise InvalidRequest("a part of this batch of output is missing")
     return pieces

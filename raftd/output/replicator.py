@@ -43,13 +43,13 @@ def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
     Placement is stable until the voters change. The voters form a ring sorted by name, and each replicates to its
     successors, which balances the load. A worker's position on the ring is a hash of its name.
     """
-    others = sorted(voter for voter in voters if voter != name)
-    if not others:
+    peers = sorted(voter for voter in voters if voter != name)
+    if not peers:
         return []
     is_voter = name in voters
-    first = bisect(others, name) if is_voter else zlib.crc32(name.encode()) % len(others)
+    start = bisect(peers, name) if is_voter else zlib.crc32(name.encode()) % len(peers)
     count = len(voters) // 2 + (not is_voter)
-    return [*others[first:], *others[:first]][:count]
+    return [*peers[start:], *peers[:start]][:count]
 
 
 class OutputReplicator:
@@ -61,7 +61,7 @@ class OutputReplicator:
     Args:
         outbox: tracks each peer's progress.
         voters: returns the current voters.
-        check_s, retry_s: see ``POLL_INTERVAL_S`` and ``RETRY_DELAY_S``.
+        poll_interval_s, retry_delay_s: see ``POLL_INTERVAL_S`` and ``RETRY_DELAY_S``.
     """
 
     def __init__(
@@ -70,14 +70,14 @@ class OutputReplicator:
         voters: Callable[[], Sequence[RemoteNode]],
         client: PeerClient,
         *,
-        check_s: float = POLL_INTERVAL_S,
-        retry_s: float = RETRY_DELAY_S,
+        poll_interval_s: float = POLL_INTERVAL_S,
+        retry_delay_s: float = RETRY_DELAY_S,
     ) -> None:
         self._outbox = outbox
         self._voters = voters
         self._client = client
-        self._check_s = check_s
-        self._retry_s = retry_s
+        self._poll_interval_s = poll_interval_s
+        self._retry_delay_s = retry_delay_s
         self._inflight: set[int] = set()  # store ids with a transfer in progress
         self._retry_at_s: dict[int, float] = {}
         self._failures: dict[int, str] = {}
@@ -88,9 +88,9 @@ class OutputReplicator:
             while True:
                 for watermark_ns, nodes in self._find_lagging():
                     group.create_task(self._send(watermark_ns, nodes))
-                await asyncio.sleep(until_next_multiple_s(self._check_s))
+                await asyncio.sleep(until_next_multiple_s(self._poll_interval_s))
 
-    async def finish(self) -> None:
+    async def flush(self) -> None:
         """Flush pending output at shutdown, for at most ``FLUSH_TIMEOUT_S``."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_TIMEOUT_S):
@@ -110,7 +110,7 @@ class OutputReplicator:
             now_s = asyncio.get_running_loop().time()
             lagging = self._find_lagging(all_voters=any(now_s < at_s for at_s in self._retry_at_s.values()))
             await asyncio.gather(*(self._send(watermark_ns, nodes) for watermark_ns, nodes in lagging))
-            await asyncio.sleep(0 if lagging else self._check_s / 10)
+            await asyncio.sleep(0 if lagging else self._poll_interval_s / 10)
 
     def _find_lagging(self, *, all_voters: bool = False) -> list[tuple[int, list[RemoteNode]]]:
         """Return the lagging peers that are ready for a transfer, grouped by watermark so that they share batches.
@@ -142,7 +142,7 @@ class OutputReplicator:
                     stored = await asyncio.gather(*(self._store(node, request) for node in nodes))
                     nodes = [node for node, is_stored in zip(nodes, stored, strict=True) if is_stored]
                 for node in nodes:
-                    self._outbox.confirm(node.store_id, batch)
+                    self._outbox.advance(node.store_id, batch)
                 if not nodes:
                     return
         except OSError as error:  # for example too many open files
@@ -153,7 +153,7 @@ class OutputReplicator:
             self._inflight -= store_ids
 
     def _schedule_retry(self, node: RemoteNode) -> None:
-        self._retry_at_s[node.store_id] = asyncio.get_running_loop().time() + self._retry_s
+        self._retry_at_s[node.store_id] = asyncio.get_running_loop().time() + self._retry_delay_s
 
     async def _store(self, node: RemoteNode, request: bytes) -> bool:
         """Send one batch to a peer, and return whether it was stored."""

@@ -119,7 +119,7 @@ class SegmentWriter:
     def retain_from(self, position: float) -> None:
         """Retain everything from ``position`` on, even beyond ``limit_bytes``. Infinity restores normal rotation."""
         self._retain_from = position
-        self._remove_middle()
+        self._rotate()
 
     def write(self, data: bytes) -> None:
         """Append to the stream.
@@ -139,7 +139,7 @@ class SegmentWriter:
             start += size
             if is_full:
                 self._close_segment()
-            self._remove_middle()
+            self._rotate()
 
     def close(self) -> None:
         """Close the stream.
@@ -155,7 +155,7 @@ class SegmentWriter:
             self._path(self.position).touch(0o600)
             self.segments.append(Segment(self.position))
 
-    def _remove_middle(self) -> None:
+    def _rotate(self) -> None:
         while len(self.segments) > 1 + _TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
             self._path(self.segments.pop(1).start).unlink(missing_ok=True)
 
@@ -191,12 +191,12 @@ class SegmentWriter:
         free = capacity - self.segments[-1].size
         if len(data) - start <= free:
             return len(data) - start, False
-        first, last = start + max(free - 1, 0), start + free + slack
+        low, high = start + max(free - 1, 0), start + free + slack
         for separator in (b"\n", b"\r"):  # a progress bar may contain only "\r"
-            index = data.find(separator, first, last)
+            index = data.find(separator, low, high)
             if index >= 0:
                 return index + 1 - start, True
-        return min(last, len(data)) - start, last <= len(data)
+        return min(high, len(data)) - start, high <= len(data)
 
 
 SegmentMap = Mapping[str, list[Segment]]
@@ -208,12 +208,12 @@ class FinishedOutput(NamedTuple):
 
     Attributes:
         segments: the segments, which are now immutable.
-        ended_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order, even
+        finished_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order, even
             if the clock steps backwards.
     """
 
     segments: SegmentMap
-    ended_ns: int
+    finished_ns: int
 
 
 class AttemptOutput:
@@ -310,7 +310,7 @@ class AttemptOutput:
 
     def _finalize(self) -> None:
         """Hand the output to the store for normal retention."""
-        self._store.on_ended(self)
+        self._store.on_finished(self)
 
     def _writer(self, stream: str) -> SegmentWriter:
         writer = self._writers.get(stream)
@@ -347,25 +347,25 @@ class CompleteOutput(AttemptOutput):
         stored: segments recovered after a node restart, which implies that the attempt has finished.
     """
 
-    __slots__ = ("_confirmed", "_finalized", "_has_client", "_readers", "_released", "_timer", "_waiters")
+    __slots__ = ("_acked", "_finalized", "_has_client", "_reader_count", "_released", "_timer", "_waiters")
 
     def __init__(
         self, store: OutputStore, key: AttemptKey, limit_bytes: int, stored: SegmentMap = MappingProxyType({})
     ) -> None:
         super().__init__(store, key, limit_bytes)
-        self._confirmed = dict.fromkeys(STREAMS, 0)
+        self._acked = dict.fromkeys(STREAMS, 0)
         self._has_client = True
         self._released = False
         self._finalized = False
-        self._readers = 0
+        self._reader_count = 0
         self._waiters: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         for stream, segments in stored.items():
             # The first segment is always retained, so a gap after it covers acknowledged output.
             if len(segments) > 1 and segments[1].start > segments[0].end:
-                self._confirmed[stream] = segments[1].start
+                self._acked[stream] = segments[1].start
             self._writers[stream] = SegmentWriter(partial(store.path, key, stream), limit_bytes, segments)
-            self._writers[stream].retain_from(self._confirmed[stream])
+            self._writers[stream].retain_from(self._acked[stream])
         self.ended = bool(stored)
         self._start_client_timer()
 
@@ -373,7 +373,7 @@ class CompleteOutput(AttemptOutput):
     def unread_bytes(self) -> int:
         """The number of unacknowledged bytes, excluding output that could not be written to disk."""
         return sum(
-            max(writer.segments[-1].end - self._confirmed[stream], 0)
+            max(writer.segments[-1].end - self._acked[stream], 0)
             for stream, writer in self._writers.items()
             if writer.segments
         )
@@ -381,7 +381,7 @@ class CompleteOutput(AttemptOutput):
     @property
     def has_reader(self) -> bool:
         """Whether a client is currently connected."""
-        return self._readers > 0
+        return self._reader_count > 0
 
     @property
     def is_awaited(self) -> bool:
@@ -412,27 +412,27 @@ class CompleteOutput(AttemptOutput):
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Register a reader for the duration of the block. This suspends the client timeout, however slow it is."""
-        self._readers += 1
+        self._reader_count += 1
         if self._timer is not None:
             self._timer.cancel()
         if not self._has_client and not self._finalized:
             self._has_client = True
             for stream, writer in self._writers.items():
-                writer.retain_from(self._confirmed[stream])
+                writer.retain_from(self._acked[stream])
         try:
             yield
         finally:
-            self._readers -= 1
-            if not self._readers and not self._finalized:
+            self._reader_count -= 1
+            if not self._reader_count and not self._finalized:
                 self._start_client_timer()
 
     def confirm(self, positions: Mapping[str, int]) -> None:
         """Record the client's acknowledged offset for each stream, and delete segments that are no longer needed."""
         for stream, writer in self._writers.items():
-            confirmed = min(max(positions[stream], self._confirmed[stream]), writer.position)
-            self._confirmed[stream] = confirmed
+            offset = min(max(positions[stream], self._acked[stream]), writer.position)
+            self._acked[stream] = offset
             if self._has_client:
-                writer.retain_from(confirmed)
+                writer.retain_from(offset)
         self._finalize()
 
     def release(self) -> None:
@@ -459,7 +459,7 @@ class CompleteOutput(AttemptOutput):
         if not self.ended or self._finalized:
             return
         if self._has_client and self.unread_bytes:
-            self._store.on_unread()
+            self._store.enforce_unread_limits()
             return
         self._finalized = True
         if self._timer is not None:
@@ -517,10 +517,10 @@ class OutputReader:
         """
         segments = self._segments.get(stream, ())
         # A CompleteOutput can have thousands of segments. Count an empty marker as one byte so that bisection finds it.
-        number = bisect_right(segments, offset, key=lambda item: item.start + max(item.size, 1))
-        if number == len(segments):
+        index = bisect_right(segments, offset, key=lambda item: item.start + max(item.size, 1))
+        if index == len(segments):
             return offset, b""
-        segment = segments[number]
+        segment = segments[index]
         start = max(offset, segment.start)
         size = min(limit_bytes, segment.end - start)
         return start, self._read_file(stream, segment.start, start - segment.start, size)
@@ -579,8 +579,8 @@ class OutputStore:
         self._max_attempts = max_attempts
         self._max_bytes = max_bytes
         self._running: dict[AttemptKey, AttemptOutput] = {}
-        self._ended: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # sorted by `ended_ns`
-        self._silent: OrderedDict[AttemptKey, None] = OrderedDict()  # finished attempts with no output
+        self._finished: OrderedDict[AttemptKey, FinishedOutput] = OrderedDict()  # sorted by `finished_ns`
+        self._empty: OrderedDict[AttemptKey, None] = OrderedDict()  # finished attempts with no output
         self._total_bytes = 0
         self._latest_ns = 0  # the highest mtime of any file
 
@@ -604,7 +604,7 @@ class OutputStore:
             for segments in recovered[key].values():
                 segments.sort(key=lambda segment: segment.start)
             if key in finished:
-                self._ended[key] = FinishedOutput(recovered[key], mtimes[key])
+                self._finished[key] = FinishedOutput(recovered[key], mtimes[key])
                 self._total_bytes += _total_size(recovered[key])
             elif any(len(segments) > 1 + _TAIL_SEGMENTS for segments in recovered[key].values()):
                 self._running[key] = CompleteOutput(self, key, self._limit, recovered[key])
@@ -630,10 +630,10 @@ class OutputStore:
         running = self._running.get(key)
         if running is not None:
             segments = running.segments
-        elif key in self._silent:
+        elif key in self._empty:
             segments = {}
-        elif key in self._ended:
-            segments = self._ended[key].segments
+        elif key in self._finished:
+            segments = self._finished[key].segments
         else:
             raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
         return OutputReader(key, segments, partial(self.locate, key), running)
@@ -644,7 +644,7 @@ class OutputStore:
 
     def is_silent(self, task_id: int, attempt: int) -> bool:
         """Return whether an attempt finished on this node without writing any output."""
-        return (task_id, attempt) in self._silent
+        return (task_id, attempt) in self._empty
 
     def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record a client's acknowledged offsets. No-op unless the output is still buffered as a ``CompleteOutput``."""
@@ -667,7 +667,7 @@ class OutputStore:
         """Return whether the remaining disk space is reserved for other data, such as the Raft log."""
         return self._free_bytes(self.directory) < RESERVED_BYTES
 
-    def on_unread(self) -> None:
+    def enforce_unread_limits(self) -> None:
         """Enforce the limits on finished, unread output by dropping disconnected clients, oldest first."""
         waiting = [output for output in self.unread if not output.has_reader]
         total_bytes = sum(output.unread_bytes for output in waiting)
@@ -676,13 +676,13 @@ class OutputStore:
             total_bytes -= oldest.unread_bytes
             oldest.drop_client()
 
-    def on_ended(self, output: AttemptOutput) -> None:
+    def on_finished(self, output: AttemptOutput) -> None:
         """Move a finished attempt's output to normal retention. Called by ``AttemptOutput.end``."""
         self._running.pop(output.key, None)
         if output.is_empty:  # tracked separately, so that thousands of silent attempts evict no real output
-            self._silent[output.key] = None
-            if len(self._silent) > self._max_attempts:
-                self._silent.popitem(last=False)
+            self._empty[output.key] = None
+            if len(self._empty) > self._max_attempts:
+                self._empty.popitem(high=False)
             return
         self._add(output.key, {stream: segments for stream, segments in output.segments.items() if segments})
 
@@ -698,23 +698,23 @@ class OutputStore:
             with suppress(OSError):
                 os.utime(path, ns=(self._latest_ns, self._latest_ns))
                 os.chmod(path, 0o400)
-        self._ended[key] = FinishedOutput(segment_map, self._latest_ns)
+        self._finished[key] = FinishedOutput(segment_map, self._latest_ns)
         self._total_bytes += _total_size(segment_map)
         self._evict_oldest()
 
     @property
-    def latest_ended_ns(self) -> int:
-        """The highest ``ended_ns``; 0 if there is no finished output."""
-        return self._ended[next(reversed(self._ended))].ended_ns if self._ended else 0
+    def last_finished_ns(self) -> int:
+        """The highest ``finished_ns``; 0 if there is no finished output."""
+        return self._finished[next(reversed(self._finished))].finished_ns if self._finished else 0
 
-    def ended_after(self, ended_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
-        """Return the outputs that finished after ``ended_ns``, oldest first."""
-        newer = []
-        for key in reversed(self._ended):
-            if self._ended[key].ended_ns <= ended_ns:
+    def finished_after(self, finished_ns: int) -> list[tuple[AttemptKey, FinishedOutput]]:
+        """Return the outputs that finished after ``finished_ns``, oldest first."""
+        outputs = []
+        for key in reversed(self._finished):
+            if self._finished[key].finished_ns <= finished_ns:
                 break
-            newer.append((key, self._ended[key]))
-        return newer[::-1]
+            outputs.append((key, self._finished[key]))
+        return outputs[::-1]
 
     def path(self, key: AttemptKey, stream: str, start: int) -> Path:
         """Return a segment's path: ``t17.2.stdout`` for the first segment, ``t17.2.stdout.524288`` for a later one."""
@@ -722,15 +722,17 @@ class OutputStore:
         return self.directory / (f"{name}.{start}" if start else name)
 
     def _evict_oldest(self) -> None:
-        while self._ended and (len(self._ended) > self._max_attempts or self._total_bytes > self._max_bytes):
-            self._remove(next(iter(self._ended)))
+        while self._finished and (
+            len(self._finished) > self._max_attempts or self._total_bytes > self._max_bytes
+        ):
+            self._remove(next(iter(self._finished)))
 
     def _remove(self, key: AttemptKey) -> None:
-        ended = self._ended.pop(key, None)
-        if ended is None:
+        output = self._finished.pop(key, None)
+        if output is None:
             return
-        self._total_bytes -= _total_size(ended.segments)
-        for stream, segments in ended.segments.items():
+        self._total_bytes -= _total_size(output.segments)
+        for stream, segments in output.segments.items():
             for segment in segments:
                 self.path(key, stream, segment.start).unlink(missing_ok=True)
 
@@ -750,8 +752,8 @@ def _parse_name(name: str) -> tuple[AttemptKey, str, int] | None:
 
 def last_lines(stdout: bytes, stderr: bytes, limit: int) -> bytes:
     """Return the last lines of stdout followed by those of stderr, at most ``limit`` bytes in total."""
-    errors = _tail_lines(stderr, limit // 2 if stdout else limit)
-    return _tail_lines(stdout, limit - len(errors)) + errors
+    stderr_tail = _tail_lines(stderr, limit // 2 if stdout else limit)
+    return _tail_lines(stdout, limit - len(stderr_tail)) + stderr_tail
 
 
 def _tail_lines(data: bytes, limit: int) -> bytes:

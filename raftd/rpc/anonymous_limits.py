@@ -31,8 +31,8 @@ class AnonymousLimits:
     """Enforces the limits on one port."""
 
     def __init__(self) -> None:
-        self._checks = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
-        self._open: Counter[str] = Counter()
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
+        self._open_counts: Counter[str] = Counter()
 
     def wrap(self, handler: MethodHandler) -> MethodHandler:
         """Wrap a handler in the limits.
@@ -40,11 +40,11 @@ class AnonymousLimits:
         The wrapper is a streaming handler, so the limits apply before the request arrives (see ``rejecting_handler``).
         """
 
-        async def check(_: Any, context: Context) -> Any:
-            async with self._admit("checks", context), self._checks:
+        async def handle_unary(_: Any, context: Context) -> Any:
+            async with self._admit("checks", context), self._semaphore:
                 return await get_behaviour(handler)(await _first_request(handler, context), context)
 
-        async def watch(_: Any, context: Context) -> None:
+        async def handle_stream(_: Any, context: Context) -> None:
             async with self._admit("streams", context):
                 streams = handler.request_streaming
                 request = (
@@ -53,19 +53,19 @@ class AnonymousLimits:
                 await write_responses(get_behaviour(handler)(request, context), context.write)
 
         if handler.response_streaming:
-            return grpc.stream_stream_rpc_method_handler(watch, None, handler.response_serializer)
-        return grpc.stream_unary_rpc_method_handler(check, None, handler.response_serializer)
+            return grpc.stream_stream_rpc_method_handler(handle_stream, None, handler.response_serializer)
+        return grpc.stream_unary_rpc_method_handler(handle_unary, None, handler.response_serializer)
 
     @asynccontextmanager
     async def _admit(self, kind: str, context: Context) -> AsyncIterator[None]:
         """Count an RPC while it is open, or reject it if its kind has reached ``MAX_OPEN_RPCS``."""
-        if self._open[kind] >= MAX_OPEN_RPCS:
+        if self._open_counts[kind] >= MAX_OPEN_RPCS:
             await abort_with(context, Overloaded(f"{MAX_OPEN_RPCS} {kind} without a token are open already"))
-        self._open[kind] += 1
+        self._open_counts[kind] += 1
         try:
             yield
         finally:
-            self._open[kind] -= 1
+            self._open_counts[kind] -= 1
 
 
 async def _read_requests(handler: MethodHandler, context: Context) -> AsyncGenerator[Any, None]:

@@ -65,7 +65,7 @@ class Authorizer:
     """
 
     def __init__(self, method: str, principal: Principal, check: Callable[[], None]) -> None:
-        permissions.check(principal.role, method)
+        permissions.check_role(principal.role, method)
         self._principal = principal
         self._check = check
 
@@ -134,11 +134,11 @@ class Authorizer:
                 timer = loop.call_later(REVALIDATION_INTERVAL_S, revalidate)
             except RaftdError as error:
                 revocation = error
-                limit.reschedule(0)
+                timeout.reschedule(0)
 
         timer = loop.call_later(REVALIDATION_INTERVAL_S, revalidate)
         try:
-            async with asyncio.timeout(None) as limit:
+            async with asyncio.timeout(None) as timeout:
                 yield
         except TimeoutError as error:
             raise revocation or error from None

@@ -27,7 +27,7 @@ from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFail
 
 log = logging.getLogger(__name__)
 
-_MISUSE = (grpc.aio.UsageError, grpc.aio.InternalError)
+_USAGE_ERRORS = (grpc.aio.UsageError, grpc.aio.InternalError)
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
@@ -40,7 +40,7 @@ RESPONSE_MARGIN_S = 0.25
 ``remaining_s`` adds 1% of the remaining time, because gRPC rounds timeouts up, and caps the total margin at 10%.
 """
 
-MAX_TEXT = 1024
+MAX_CHARS = 1024
 """Status texts are truncated to this length, because HTTP/2 headers are limited to a few KiB in total."""
 
 STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
@@ -67,33 +67,33 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
 
 def status_code(error: errors.RaftdError) -> grpc.StatusCode:
     """Return the gRPC status of an error."""
-    return next(STATUS_CODES[kind] for kind in type(error).__mro__ if kind in STATUS_CODES)
+    return next(STATUS_CODES[cls] for cls in type(error).__mro__ if cls in STATUS_CODES)
 
 
 def leader_hint(leader: RemoteNode) -> tuple[str, str]:
     """Return the trailing metadata that names the leader."""
-    return LEADER_KEY, _header_text(f"{leader.name}={leader.address}")
+    return LEADER_KEY, _sanitize_header(f"{leader.name}={leader.address}")
 
 
 def trailing_metadata(error: errors.RaftdError) -> Metadata:
     """Return an error's trailing metadata: its code, its hint, and the leader if known."""
     pairs = [(ERROR_KEY, error.code)]
     if error.try_:
-        pairs.append((HINT_KEY, _header_text(error.try_)))
+        pairs.append((HINT_KEY, _sanitize_header(error.try_)))
     if isinstance(error, errors.NotLeader) and error.address:
         pairs.append(leader_hint(RemoteNode(error.leader, 0, error.address)))
     return tuple(pairs)
 
 
-async def abort_with(context: Context, error: errors.RaftdError, *, more: Metadata = ()) -> Never:
-    """Abort an RPC with the status for ``error``, adding ``more`` to the trailing metadata."""
+async def abort_with(context: Context, error: errors.RaftdError, *, extra: Metadata = ()) -> Never:
+    """Abort an RPC with the status for ``error``, adding ``extra`` to the trailing metadata."""
     # Sending the status can block on a slow client, and the traceback would keep large messages alive meanwhile.
     error.__traceback__ = None
     if isinstance(error, StorageFull):
         # StorageFull is internal; clients know it as DiskFull.
         error = errors.DiskFull(error.message, try_=error.try_)
-    details = error.message if len(error.message) <= MAX_TEXT else error.message[: MAX_TEXT - 3] + "..."
-    await context.abort(status_code(error), details, (*trailing_metadata(error), *more))
+    details = error.message if len(error.message) <= MAX_CHARS else error.message[: MAX_CHARS - 3] + "..."
+    await context.abort(status_code(error), details, (*trailing_metadata(error), *extra))
 
 
 def rpc_handler(handler: Handler) -> Handler:
@@ -102,7 +102,7 @@ def rpc_handler(handler: Handler) -> Handler:
     A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged. Any other exception is a
     bug: it is logged with its traceback, and the client receives a generic error.
 
-    Requests with unknown fields are rejected before the handler runs (``check_fields``).
+    Requests with unknown fields are rejected before the handler runs (``check_unknown_fields``).
     """
     wrapped: Callable[..., Any]
     if inspect.isasyncgenfunction(handler):
@@ -110,7 +110,7 @@ def rpc_handler(handler: Handler) -> Handler:
         @functools.wraps(handler)
         async def wrapped(self: Any, request: Any, context: Context) -> AsyncIterator[Any]:
             try:
-                check_fields(request, caller_version(context))
+                check_unknown_fields(request, caller_version(context))
                 async for response in handler(self, request, context):
                     yield response
                     del response  # see ``raftd.rpc.stream_limits``
@@ -122,7 +122,7 @@ def rpc_handler(handler: Handler) -> Handler:
         @functools.wraps(handler)
         async def wrapped(self: Any, request: Any, context: Context) -> Any:
             try:
-                check_fields(request, caller_version(context))
+                check_unknown_fields(request, caller_version(context))
                 return await handler(self, request, context)
             except Exception as error:
                 await _abort(context, error)
@@ -138,7 +138,7 @@ def caller_version(context: Context) -> str:
     return ""
 
 
-def check_fields(request: object, version: str) -> None:
+def check_unknown_fields(request: object, version: str) -> None:
     """Reject a request from another version if it has unknown fields.
 
     Otherwise the node would silently ignore a user's option. Messages used only between nodes and for uploads
@@ -164,7 +164,7 @@ def check_fields(request: object, version: str) -> None:
 
 
 async def _abort(context: Context, error: Exception) -> Never:
-    if isinstance(error, grpc.aio.BaseError) and not isinstance(error, _MISUSE):
+    if isinstance(error, grpc.aio.BaseError) and not isinstance(error, _USAGE_ERRORS):
         # The RPC was already aborted, by its handler or by server shutdown.
         raise error
     if isinstance(error, grpc.aio.AioRpcError):
@@ -222,7 +222,7 @@ def remaining_s(context: Context, default_s: float = DEFAULT_DEADLINE_S) -> floa
     return remaining - min(RESPONSE_MARGIN_S + remaining / 100, remaining / 10)
 
 
-def _header_text(text: str) -> str:
-    """Sanitize a metadata value: printable ASCII, truncated to ``MAX_TEXT``."""
+def _sanitize_header(text: str) -> str:
+    """Sanitize a metadata value: printable ASCII, truncated to ``MAX_CHARS``."""
     plain = "".join(character if " " <= character <= "~" else "?" for character in text)
-    return plain[:MAX_TEXT]
+    return plain[:MAX_CHARS]

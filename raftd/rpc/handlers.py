@@ -40,7 +40,7 @@ def with_behaviour(handler: MethodHandler, behaviour: Callable[..., Any]) -> Met
     return factory(behaviour, handler.request_deserializer, handler.response_serializer)
 
 
-def rejecting_handler(error: RaftdError, *more: tuple[str, str]) -> MethodHandler:
+def rejecting_handler(error: RaftdError, *extra: tuple[str, str]) -> MethodHandler:
     """Return a handler that rejects an RPC without reading its request.
 
     gRPC invokes a streaming handler immediately, but a unary one only after it has received and parsed the request.
@@ -48,7 +48,7 @@ def rejecting_handler(error: RaftdError, *more: tuple[str, str]) -> MethodHandle
     """
 
     async def reject(_: Any, context: Context) -> None:
-        await abort_with(context, error, more=more)
+        await abort_with(context, error, extra=extra)
 
     return grpc.stream_stream_rpc_method_handler(reject)
 

@@ -112,7 +112,7 @@ def allows_anonymous(method: str) -> bool:
     return method.startswith(("/grpc.health.v1.", "/grpc.reflection."))
 
 
-def check(role: AccessRole, method: str) -> None:
+def check_role(role: AccessRole, method: str) -> None:
     """Raise ``Refused`` unless the role may call a method such as ``/raftd.v1.Scheduler/Get``."""
     name = method.removeprefix("/raftd.v1.")
     roles = PERMISSIONS.get(name, ())

@@ -45,7 +45,7 @@ class Principal(Struct, frozen=True, omit_defaults=True):
     key: str = ""
 
     @property
-    def has_name(self) -> bool:
+    def has_verified_owner(self) -> bool:
         """Whether ``owner`` is authenticated. It can still be empty, for an attempt whose task has no owner."""
         return bool(self.invitation) or self.attempt is not None
 
@@ -54,9 +54,9 @@ class Principal(Struct, frozen=True, omit_defaults=True):
         return msgpack.encode(self).hex()
 
     @staticmethod
-    def from_header(text: str) -> Principal:
+    def from_header(header: str) -> Principal:
         """Parse the result of ``to_header``."""
-        return msgpack.decode(bytes.fromhex(text), type=Principal)
+        return msgpack.decode(bytes.fromhex(header), type=Principal)
 
 
 _THIS_NODE = Principal(AccessRole.MEMBER), lambda: None

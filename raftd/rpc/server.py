@@ -93,11 +93,11 @@ class Services:
     admin: AdminServicer
     blobs: BlobsServicer
     stores: StoreDirectory
-    callers: CredentialVerifier
+    verifier: CredentialVerifier
     consensus: ConsensusServicer | None = None
 
 
-class Ports:
+class Listeners:
     """A node's two gRPC ports: the client port and, one above it, the peer port.
 
     Args:
@@ -111,19 +111,19 @@ class Ports:
     def __init__(
         self,
         listen: str,
-        encryption: TlsConfig,
+        tls: TlsConfig,
         add_services: Callable[[grpc.aio.Server], None],
-        for_clients: ClientInterceptor,
-        for_nodes: NodeInterceptor,
+        client_auth: ClientInterceptor,
+        peer_auth: NodeInterceptor,
     ) -> None:
         # Interceptors apply to a whole server, so each port needs its own.
-        clients = grpc.aio.server(interceptors=(for_clients,), options=server_options())
-        nodes = grpc.aio.server(interceptors=(for_nodes,), options=server_options())
-        self._servers = (clients, nodes)
+        client_server = grpc.aio.server(interceptors=(client_auth,), options=server_options())
+        peer_server = grpc.aio.server(interceptors=(peer_auth,), options=server_options())
+        self._servers = (client_server, peer_server)
         for server in self._servers:
             add_services(server)
-        _bind(clients, listen, encryption.server_credentials(for_nodes=False))
-        _bind(nodes, node_address(listen), encryption.server_credentials(for_nodes=True))
+        _bind(client_server, listen, tls.server_credentials(for_nodes=False))
+        _bind(peer_server, node_address(listen), tls.server_credentials(for_nodes=True))
 
     async def start(self) -> None:
         """Start serving."""
@@ -156,12 +156,12 @@ class RpcServer:
         self._always_serving = [ADMIN, BLOBS]
         if services.consensus is not None:
             self._always_serving.append(CONSENSUS)
-        self._ports = Ports(
+        self._listeners = Listeners(
             listen,
             local.tls,
             self._add_services,
-            ClientInterceptor(local, services.callers),
-            NodeInterceptor(local, faults, services.stores, services.callers),
+            ClientInterceptor(local, services.verifier),
+            NodeInterceptor(local, faults, services.stores, services.verifier),
         )
 
     async def start(self) -> None:
@@ -169,7 +169,7 @@ class RpcServer:
         for service in self._always_serving:
             await self._health.set(service, _SERVING)
         await self._set_health(self._node.leader_known)
-        await self._ports.start()
+        await self._listeners.start()
         self._health_task = asyncio.create_task(self._watch_leader(), name="health")
 
     async def stop(self, grace_s: float) -> None:
@@ -179,7 +179,7 @@ class RpcServer:
             await asyncio.gather(self._health_task, return_exceptions=True)
             self._health_task = None
         await self._health.enter_graceful_shutdown()
-        await self._ports.stop(grace_s)
+        await self._listeners.stop(grace_s)
 
     def _add_services(self, server: grpc.aio.Server) -> None:
         services = self._services

@@ -37,7 +37,7 @@ STREAM_OVERHEAD_BYTES = 8 * 1024
 """Charged per buffered message for the stream's own state."""
 
 
-class CountedStream:
+class MeteredStream:
     """Wraps a streaming RPC's context to charge each in-flight message to its user.
 
     Args:
@@ -48,18 +48,18 @@ class CountedStream:
     """
 
     def __init__(
-        self, context: Context, method: str, principal: Principal, unread: Counter[tuple[str, bool]]
+        self, context: Context, method: str, principal: Principal, buffered: Counter[tuple[str, bool]]
     ) -> None:
         is_data = method.endswith(_DATA_METHODS) and principal.role is not AccessRole.VIEWER
         # Charge attempts to their owner, or each task would have its own quota.
-        self._key = principal.owner if principal.has_name else principal.user, is_data
+        self._key = principal.owner if principal.has_verified_owner else principal.user, is_data
         self._limit_bytes = MAX_UNREAD_DATA_BYTES if is_data else MAX_UNREAD_BYTES
         self._context = context
-        self._unread = unread
-        self._counted_bytes = 0
-        if unread[self._key] > self._limit_bytes * ADMISSION_THRESHOLD:
+        self._buffered = buffered
+        self._charged_bytes = 0
+        if buffered[self._key] > self._limit_bytes * ADMISSION_THRESHOLD:
             raise self._limit_error()
-        context.add_done_callback(lambda _: self._count(0))  # type: ignore[arg-type]  # the stubs want a class
+        context.add_done_callback(lambda _: self._set_charge(0))  # type: ignore[arg-type]  # the stubs want a class
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -70,21 +70,21 @@ class CountedStream:
         After cancellation gRPC still holds the message, so it stays charged until the RPC completes.
         """
         size_bytes = message.ByteSize() + STREAM_OVERHEAD_BYTES
-        if self._unread[self._key] + size_bytes > self._limit_bytes:
+        if self._buffered[self._key] + size_bytes > self._limit_bytes:
             raise self._limit_error()
-        self._count(size_bytes)
+        self._set_charge(size_bytes)
         await self._context.write(message)
-        self._count(0)
+        self._set_charge(0)
 
-    def _count(self, size_bytes: int) -> None:
+    def _set_charge(self, size_bytes: int) -> None:
         """Set this stream's buffered bytes and update the user's total."""
-        if total_bytes := self._unread.pop(self._key, 0) + size_bytes - self._counted_bytes:
-            self._unread[self._key] = total_bytes
-        self._counted_bytes = size_bytes
+        if total_bytes := self._buffered.pop(self._key, 0) + size_bytes - self._charged_bytes:
+            self._buffered[self._key] = total_bytes
+        self._charged_bytes = size_bytes
 
     def _limit_error(self) -> Unavailable:
         return Unavailable(
-            f"programs and tasks of {self._key[0] or 'this user'} have not read {self._unread[self._key]} bytes that "
+            f"programs and tasks of {self._key[0] or 'this user'} have not read {self._buffered[self._key]} bytes that "
             "this node is sending to them",
             try_="try again, or end the programs that do not read their events, output or files",
         )

@@ -30,7 +30,7 @@ WORKER_LIFETIME = timedelta(days=1)
 CLOCK_SKEW = timedelta(hours=1)
 """Certificates are backdated by this much to tolerate clock skew."""
 
-FOREVER = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+NO_EXPIRY = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
 """The validity period of CA certificates. The end is RFC 5280's value for certificates that never expire."""
 
 _CURVE = ec.SECP256R1
@@ -42,9 +42,9 @@ def create_key() -> bytes:
     return _encode_private(ec.generate_private_key(_CURVE()))
 
 
-def private_key(text: bytes) -> bytes:
+def private_key(bundle: bytes) -> bytes:
     """Extract the private key from a PEM bundle."""
-    return _encode_private(_load_private(text))
+    return _encode_private(_load_private(bundle))
 
 
 def public_key(key: bytes) -> bytes:
@@ -105,17 +105,17 @@ def select_keys(trusted: Sequence[str], current: Signer, *received: Signer) -> S
         current: the keys in use.
         received: keys received from another member.
     """
-    known = {name: key for signer in (current, *received) for name, key in signer.keys.items()}
-    if not trusted or not known.keys() >= set(trusted):
+    available = {digest: key for signer in (current, *received) for digest, key in signer.keys.items()}
+    if not trusted or not available.keys() >= set(trusted):
         return current
-    chosen = [known[name] for name in trusted]
+    chosen = [available[digest] for digest in trusted]
     target = Signer(b"".join(key.key for key in chosen), b"".join(key.certificate for key in chosen))
     return current if is_newer(current.certificate, target.certificate) else target
 
 
 def is_newer(trusted: bytes, other: bytes) -> bool:
     """Return whether one CA bundle is at a later step than another (``raftd.scheduler.rules.key_rotation``)."""
-    first, second = ([_not_before(pem) for pem in pem_blocks(text)] for text in (trusted, other))
+    first, second = ([_not_before(pem) for pem in pem_blocks(bundle)] for bundle in (trusted, other))
     return (max(first), first[0], min(first)) > (max(second), second[0], min(second))
 
 
@@ -126,7 +126,7 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         replaces: the current CA certificates. The new one's validity starts a second later, which orders the keys
             without relying on a clock.
     """
-    start = max(map(_not_before, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else FOREVER[0]
+    start = max(map(_not_before, pem_blocks(replaces))) + timedelta(seconds=1) if replaces else NO_EXPIRY[0]
     key_pem = create_key()
     key = _load_private(key_pem)
     subject = _common_name(signer_name(cluster_id))
@@ -142,7 +142,7 @@ def create_signer(cluster_id: int, replaces: bytes = b"") -> Signer:
         decipher_only=False,
     )
     certificate = (
-        _builder(subject, subject, key.public_key(), key.public_key(), start, FOREVER[1])
+        _builder(subject, subject, key.public_key(), key.public_key(), start, NO_EXPIRY[1])
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
@@ -176,7 +176,7 @@ def issue_non_expiring(signer: Signer, public: bytes, subject: CertificateSubjec
 
     Intended for local clusters: a laptop may be suspended for years, or boot with its clock set to 1970.
     """
-    return _sign(signer, public, subject, *FOREVER)
+    return _sign(signer, public, subject, *NO_EXPIRY)
 
 
 def _sign(
@@ -245,24 +245,24 @@ def read_subject(certificate: bytes) -> CertificateSubject:
     return parse_subject(name.encode() for name in names.get_values_for_type(x509.DNSName))
 
 
-def check_pem(text: bytes, *, signing: bool) -> None:
+def check_pem(bundle: bytes, *, signing: bool) -> None:
     """Raise ``ValueError`` unless a PEM bundle holds well-formed keys, certificates, or matching pairs in order.
 
     Args:
         signing: whether these are signing keys, each of which needs a self-signed certificate.
     """
-    blocks = pem_blocks(text)
+    blocks = pem_blocks(bundle)
     try:
         keys = [_load_private(pem).public_key() for pem in blocks if b"PRIVATE KEY" in pem]
         certificates = [x509.load_pem_x509_certificate(pem) for pem in blocks if b"PRIVATE KEY" not in pem]
-        certified = [pem.public_key() for pem in certificates]
+        certified_keys = [pem.public_key() for pem in certificates]
         for pem in certificates if signing else ():
             pem.verify_directly_issued_by(pem)
     except Exception as error:  # cryptography's exceptions have no common base class
         raise ValueError("a key or a certificate in it is not valid") from error
-    if not (certificates if signing else keys) or b"".join(blocks).split() != text.split():
+    if not (certificates if signing else keys) or b"".join(blocks).split() != bundle.split():
         raise ValueError("a key or a certificate in it is missing or incomplete")
-    if keys and certificates and keys != certified:
+    if keys and certificates and keys != certified_keys:
         raise ValueError("its keys and certificates do not belong together")
 
 
@@ -276,8 +276,8 @@ def _not_before(certificate: bytes) -> datetime:
     return x509.load_pem_x509_certificate(certificate).not_valid_before_utc
 
 
-def _common_name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+def _common_name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
 def _builder(

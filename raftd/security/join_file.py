@@ -166,12 +166,12 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """Each member's name and address."""
-        return tuple((name, address) for name, _, address in map(_parse, self.members))
+        return tuple((name, address) for name, _, address in map(_parse_member, self.members))
 
     @property
     def store_id(self) -> int:
         """The store id; initial members only."""
-        return next(store_id for name, store_id, _ in map(_parse, self.members) if name == self.name)
+        return next(store_id for name, store_id, _ in map(_parse_member, self.members) if name == self.name)
 
     @property
     def nodes_dir(self) -> Path:
@@ -221,7 +221,7 @@ def prepare(
         for name, address in zip(names, addresses, strict=True)
     )
     for member in members:
-        _parse(member)  # rejects unroutable addresses such as 0.0.0.0
+        _parse_member(member)  # rejects unroutable addresses such as 0.0.0.0
     signer = create_signer(cluster_id)
     token = secrets.token_urlsafe(32)
     return tuple(
@@ -253,8 +253,8 @@ def _member_names(addresses: Sequence[str]) -> tuple[str, ...]:
         ConfigError: an address is invalid, or two members would share a port.
     """
     endpoints = [split_reachable_address("member", address) for address in addresses]
-    used = Counter((host, number) for host, port in endpoints for number in (port, node_port(port)))
-    if conflicts := [endpoint for endpoint, count in used.items() if count > 1]:
+    port_counts = Counter((host, number) for host, port in endpoints for number in (port, node_port(port)))
+    if conflicts := [endpoint for endpoint, count in port_counts.items() if count > 1]:
         host, port = conflicts[0]
         raise ConfigError(
             f"two members would use port {port} of {host}: each needs its own port, and the next one",
@@ -306,13 +306,13 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
         document = decode(data, dict[str, Any], toml=True)
     except ValueError as error:
         raise ConfigError(f"{path} is damaged, or is not a join file: {error}", try_=_RECOPY_HINT) from None
-    if not isinstance(number := document.pop(FORMAT_KEY, None), int):
+    if not isinstance(version := document.pop(FORMAT_KEY, None), int):
         raise ConfigError(f"{path} is not a join file", try_="raftctl cluster prepare writes join files")
-    check_format(f"the join file {path}", number, "")
+    check_format(f"the join file {path}", version, "")
     checksum = document.pop(CHECKSUM_KEY, None)
     try:
         content = decode(msgspec.json.encode(document), JoinFile)
-        _check(content)
+        _check_fields(content)
         if checksum not in (None, _checksum(content)):
             raise ValueError("a key or a certificate in it was changed")
         if verify:
@@ -332,7 +332,7 @@ def reread(path: Path, fallback: JoinFile) -> JoinFile:
     return fallback
 
 
-def _check(content: JoinFile) -> None:
+def _check_fields(content: JoinFile) -> None:
     """Raise ``ConfigError`` if a field is invalid."""
     check_name("cluster", content.cluster)
     parse_hex_id("cluster_id", content.cluster_id)
@@ -355,7 +355,7 @@ def _checksum(content: JoinFile) -> str:
     return f"{crc32((content.signing_key + content.signing_certificates).encode()):08x}"
 
 
-def _parse(member: str) -> tuple[str, int, str]:
+def _parse_member(member: str) -> tuple[str, int, str]:
     return parse_member("members", member)
 
 

@@ -52,9 +52,9 @@ def signer_name(cluster_id: int) -> str:
     return f"raftd cluster {cluster_id:016x}"
 
 
-def pem_blocks(text: bytes) -> list[bytes]:
+def pem_blocks(bundle: bytes) -> list[bytes]:
     """Split a PEM bundle into its keys and certificates."""
-    return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", text, re.DOTALL)
+    return re.findall(rb"-----BEGIN .*?-----END [^\n]*\n", bundle, re.DOTALL)
 
 
 def key_id(certificate: bytes) -> str:
@@ -85,8 +85,8 @@ class CertificateSubject(Struct, frozen=True):
     def names(self) -> tuple[str, ...]:
         """The certificate's SANs."""
         cluster = () if self.cluster_id is None else (cluster_name(self.cluster_id),)
-        invited = (f"{self.invitation}.{self.invited_index}.invitation.raftd",) if self.invitation else ()
-        return (store_name(self.store_id), *cluster, *invited)
+        invites = (f"{self.invitation}.{self.invited_index}.invitation.raftd",) if self.invitation else ()
+        return (store_name(self.store_id), *cluster, *invites)
 
 
 def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
@@ -95,16 +95,16 @@ def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
     Raises:
         WrongIdentity: they do not identify a node.
     """
-    texts = [name.decode("ascii", "replace") for name in names]
-    stores = [int(match[1], 16) for text in texts if (match := re.fullmatch(_STORE_NAME, text))]
-    clusters = [int(match[1], 16) for text in texts if (match := re.fullmatch(_CLUSTER_NAME, text))]
-    invited = [(match[1], int(match[2])) for text in texts if (match := re.fullmatch(_INVITATION_NAME, text))]
-    if len(stores) != 1 or len(texts) > 2 or len(texts) != len(stores) + len(clusters) + len(invited):
+    sans = [name.decode("ascii", "replace") for name in names]
+    stores = [int(match[1], 16) for san in sans if (match := re.fullmatch(_STORE_NAME, san))]
+    clusters = [int(match[1], 16) for san in sans if (match := re.fullmatch(_CLUSTER_NAME, san))]
+    invites = [(match[1], int(match[2])) for san in sans if (match := re.fullmatch(_INVITATION_NAME, san))]
+    if len(stores) != 1 or len(sans) > 2 or len(sans) != len(stores) + len(clusters) + len(invites):
         raise WrongIdentity(
-            f"the certificate does not belong to a node: its names are {', '.join(texts) or 'missing'}"
+            f"the certificate does not belong to a node: its names are {', '.join(sans) or 'missing'}"
         )
-    if invited:
-        return CertificateSubject(stores[0], None, *invited[0])
+    if invites:
+        return CertificateSubject(stores[0], None, *invites[0])
     return CertificateSubject(stores[0], clusters[0] if clusters else None)
 
 
@@ -192,15 +192,15 @@ class TlsConfig:
             if key not in self.keys:
                 raise PeerUnreachable("the connection is older than the present signing key of the cluster")
 
-    def name(self, store_id: int) -> str:
+    def san(self, store_id: int) -> str:
         """Return the SAN to verify. A ``store_id`` of 0 accepts any member."""
         return store_name(store_id) if store_id else cluster_name(self.cluster_id)
 
-    def channel(self, address: str, options: Options, store_id: int) -> tuple[str, Any, Options]:
+    def channel_args(self, address: str, options: Options, store_id: int) -> tuple[str, Any, Options]:
         """Return the arguments for ``secure_channel``; see ``open_channel``."""
         if self.identity:
             address = node_address(address)
-        return address, self._credentials, (*options, ("grpc.ssl_target_name_override", self.name(store_id)))
+        return address, self._credentials, (*options, ("grpc.ssl_target_name_override", self.san(store_id)))
 
     def server_credentials(self, *, for_nodes: bool) -> grpc.ServerCredentials:
         """Return server credentials that pick up the current certificate for each new connection.
@@ -237,7 +237,7 @@ def open_channel(address: str, options: Options, tls: TlsConfig, store_id: int =
         address: the node's client address, as ``host:port``. Nodes connect to the next port.
         store_id: the expected store; 0 accepts any member.
     """
-    return grpc.aio.secure_channel(*tls.channel(address, options, store_id))
+    return grpc.aio.secure_channel(*tls.channel_args(address, options, store_id))
 
 
 @cache
@@ -267,7 +267,7 @@ def _cluster_id(trusted: bytes) -> int:
         raise ConfigError(f"the signing certificates of the cluster are damaged: {error}") from None
     for certificate in context.get_ca_certs():
         subject: Any = certificate["subject"]  # a sequence of RDNs, each a tuple of (key, value) pairs
-        for (_, text), *_ in subject:
-            if match := re.fullmatch(_SIGNER_NAME, text):
+        for (_, value), *_ in subject:
+            if match := re.fullmatch(_SIGNER_NAME, value):
                 return int(match[1], 16)
     raise ConfigError("the signing certificates do not belong to a cluster")

@@ -59,7 +59,7 @@ from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, 
 from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
 from raftd.services.member_service import MemberService, ServingMember, on_leader
-from raftd.transport.peer_blobs import decode_piece, decode_ref, encode_piece, encode_ref
+from raftd.transport.peer_blobs import decode_chunk, decode_ref, encode_chunk, encode_ref
 from raftd.transport.peer_client import Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ DOWNLOAD_BUDGET_BYTES = 8 * 1024 * 1024
 """Caps the combined frame size of concurrent downloads, because ``raftd.rpc.stream_limits`` limits buffered bytes."""
 
 
-def _keepalive(message: Message) -> Callable[[Handler], Handler]:
+def _send_keepalives(message: Message) -> Callable[[Handler], Handler]:
     """Make a streaming handler send ``message`` as a keepalive while it is slow but making progress."""
 
     def decorate(handler: Handler) -> Handler:
@@ -100,7 +100,7 @@ class BlobsService(MemberService, BlobsServicer):
     # --- store --------------------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_keepalive(pb.PutResponse())
+    @_send_keepalives(pb.PutResponse())
     async def Put(
         self, request_iterator: AsyncIterator[pb.PutRequest], context: Context
     ) -> AsyncGenerator[pb.PutResponse, None]:
@@ -114,7 +114,7 @@ class BlobsService(MemberService, BlobsServicer):
                 await self._check_upload(ref)
                 yield pb.PutResponse(accepted=True)
             blob = await blobs.local.receive(
-                _frames(first, requests), ref.digest or None, ref.size_bytes or None
+                _read_frames(first, requests), ref.digest or None, ref.size_bytes or None
             )
             ref, holders = blob.ref, await blobs.replicate([blob])
         # Holders keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
@@ -140,7 +140,7 @@ class BlobsService(MemberService, BlobsServicer):
         if not first.has_more:
             # Drain the stream, or gRPC keeps the message alive until the next garbage collection.
             await anext(requests, None)
-        responses = self._put_replicas(decode_piece(first), requests if first.has_more else None)
+        responses = self._put_replicas(decode_chunk(first), requests if first.has_more else None)
         async with aclosing(
             with_keepalives(responses, pb.PutCopiesResponse()) if first.has_more else responses
         ) as stream:
@@ -156,7 +156,7 @@ class BlobsService(MemberService, BlobsServicer):
             if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
                 return
             yield pb.PutCopiesResponse(accepted=True)
-        await local.write(await local.receive_group(_chunks(first, rest)))
+        await local.write(await local.receive_group(_read_chunks(first, rest)))
         if rest is None:
             yield pb.PutCopiesResponse()
 
@@ -194,11 +194,11 @@ class BlobsService(MemberService, BlobsServicer):
         attempt = None if task is None else task.current
         if attempt is None or member.state.nodes[attempt.node].store_id != current_principal().store_id:
             raise Rejected(f"this worker does not run t{request.task_id}, so it cannot store blobs for it")
-        for name in dict.fromkeys(request.holders):
+        for holder in dict.fromkeys(request.holders):
             try:
-                await member.blobs.renew_on(name, [decode_ref(request.blob)])
+                await member.blobs.renew_on(holder, [decode_ref(request.blob)])
             except BlobNotFound:
-                raise Unavailable(f"{name} does not have blob {digest[:12]}") from None
+                raise Unavailable(f"{holder} does not have blob {digest[:12]}") from None
 
     async def record_holders(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.cluster.RecordHolders``."""
@@ -208,7 +208,7 @@ class BlobsService(MemberService, BlobsServicer):
     # --- read ---------------------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_keepalive(pb.Copies())
+    @_send_keepalives(pb.Copies())
     async def GetCopies(
         self, request: pb.GetCopiesRequest, context: Context
     ) -> AsyncGenerator[pb.Copies, None]:
@@ -218,17 +218,17 @@ class BlobsService(MemberService, BlobsServicer):
         blobs = await local.load(request.digests)
         async with aclosing(local.send(blobs, current_principal().node)) as chunks:
             async for chunk in chunks:
-                yield encode_piece(chunk)
+                yield encode_chunk(chunk)
 
     @rpc_handler
-    @_keepalive(pb.GetBlobResponse())
+    @_send_keepalives(pb.GetBlobResponse())
     async def Get(
         self, request: pb.GetBlobRequest, context: Context
     ) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Stream a blob from this node or from a holder; see blobs.proto."""
         digest = check_digest(request.digest)
         if not await self._is_known(digest, context):
-            async with aclosing(self._from_leader(request)) as responses:
+            async with aclosing(self._proxy_download(request)) as responses:
                 async for response in responses:
                     yield response
             return
@@ -277,10 +277,10 @@ class BlobsService(MemberService, BlobsServicer):
             )
         return BlobNotFound(f"there is no blob {digest[:12]}", try_="raftctl blob list")
 
-    async def _from_leader(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
+    async def _proxy_download(self, request: pb.GetBlobRequest) -> AsyncGenerator[pb.GetBlobResponse, None]:
         """Proxy a download through the leader, whose directory may be more recent."""
-        raw = self._member.forwarder.stream_from_leader(GET, request, Purpose.BLOBS)
-        async with aclosing(raw) as responses:
+        stream = self._member.forwarder.stream_from_leader(GET, request, Purpose.BLOBS)
+        async with aclosing(stream) as responses:
             async for response in responses:
                 yield pb.GetBlobResponse.FromString(response)
 
@@ -293,8 +293,8 @@ class BlobsService(MemberService, BlobsServicer):
             raise InvalidRequest("a worker reads blobs only by their digests")
         # A stale read is good enough for a node locating a replica. Clients need a linearizable read, or they could see
         # a blob that they have just removed.
-        if current_principal().node and (known := self._find(request)) is not None:
-            return known
+        if current_principal().node and (cached := self._stat_locally(request)) is not None:
+            return cached
         response = await self._stat_on_leader(request, context)
         response.local = self._is_local(response.blob.digest)
         return response
@@ -302,21 +302,21 @@ class BlobsService(MemberService, BlobsServicer):
     @on_leader(idempotent=True)
     async def _stat_on_leader(self, request: pb.StatBlobRequest, context: Context) -> pb.StatBlobResponse:
         await self._member.node.read_barrier(timeout=remaining_s(context))
-        if (response := self._find(request)) is not None:
+        if (response := self._stat_locally(request)) is not None:
             return response
-        name = self._member.state.blob_names.get(request.name)
-        if request.name and (name is None or name.removed):
+        alias = self._member.state.blob_names.get(request.name)
+        if request.name and (alias is None or alias.removed):
             raise BlobNotFound(f"there is no blob with the name {request.name!r}", try_="raftctl blob list")
-        raise self._not_found(request.digest if name is None else name.digest)
+        raise self._not_found(request.digest if alias is None else alias.digest)
 
-    def _find(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
+    def _stat_locally(self, request: pb.StatBlobRequest) -> pb.StatBlobResponse | None:
         """Look up the requested blob in the local applied state."""
         digest = request.digest
         if request.name:
-            name = self._member.state.blob_names.get(request.name)
-            if name is None or name.removed:
+            alias = self._member.state.blob_names.get(request.name)
+            if alias is None or alias.removed:
                 return None
-            digest = name.digest
+            digest = alias.digest
         record = self._member.blobs.directory.record(digest)
         return None if record is None else self._encode_row(queries.blob_row(self._member.state, record))
 
@@ -406,7 +406,7 @@ class BlobsService(MemberService, BlobsServicer):
     # --- verify and repair --------------------------------------------------------------------------------------
 
     @rpc_handler
-    @_keepalive(pb.VerifyBlobResponse())
+    @_send_keepalives(pb.VerifyBlobResponse())
     async def Verify(
         self, request: pb.VerifyBlobRequest, context: Context
     ) -> AsyncGenerator[pb.VerifyBlobResponse, None]:
@@ -422,7 +422,7 @@ class BlobsService(MemberService, BlobsServicer):
         yield pb.VerifyBlobResponse(was_intact=was_intact)
 
     @rpc_handler
-    @_keepalive(pb.HoldResponse())
+    @_send_keepalives(pb.HoldResponse())
     async def Hold(self, request: pb.HoldRequest, context: Context) -> AsyncGenerator[pb.HoldResponse, None]:
         """Verify or fetch a group of blobs; see blobs.proto."""
         _check_group(request.blobs)
@@ -450,8 +450,8 @@ class BlobsService(MemberService, BlobsServicer):
         request = pb.DropCopiesRequest(digests=digests).SerializeToString()
         try:
             await self._member.peer_client.unary(leader, DROP_COPIES, request, DEFAULT_DEADLINE_S)
-        except RpcFailed as failed:
-            raise failed.error() from None
+        except RpcFailed as failure:
+            raise failure.error() from None
 
 
 def _check_group(blobs: Sized) -> None:
@@ -478,15 +478,15 @@ def _require_header(first: pb.PutRequest | None) -> pb.PutRequest:
     return first
 
 
-async def _chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
+async def _read_chunks(first: Chunk, rest: AsyncIterator[pb.Copies] | None) -> AsyncIterator[Chunk]:
     """Yield the chunks of a ``PutCopies`` stream."""
     yield first
     if rest is not None:
         async for request in rest:
-            yield decode_piece(request)
+            yield decode_chunk(request)
 
 
-async def _frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
+async def _read_frames(first: pb.PutRequest, requests: AsyncIterator[pb.PutRequest]) -> AsyncIterator[bytes]:
     """Yield the data frames of a ``Put`` stream."""
     if data := _check_frame(first):
         yield data

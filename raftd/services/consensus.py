@@ -61,12 +61,12 @@ class ConsensusService(MemberService, ConsensusServicer):
         )
         # Capture the known start before the sender builds its headers from its data directory. A header without this
         # start then proves a stale directory, rather than a delayed message.
-        known = self._latest_start(sender.node, sender.store_id)
-        await respond(context, pb.Receipt(known_start=known.number))
+        known_start = self._latest_start(sender.node, sender.store_id)
+        await respond(context, pb.Receipt(known_start=known_start.number))
         batches = _with_receipts(request_iterator, context)
         try:
             async for batch in batches:
-                if not self._accept_start(sender, batch.header, known):
+                if not self._accept_start(sender, batch.header, known_start):
                     return
                 self._deliver(sender, batch)
                 # Streams stay open for days, so recheck that the sender has not been removed.
@@ -85,7 +85,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         finally:
             self._member.network.connection_lost(sender.store_id)
 
-    def _accept_start(self, sender: Principal, header: pb.PeerHeader, known: Start) -> bool:
+    def _accept_start(self, sender: Principal, header: pb.PeerHeader, known_start: Start) -> bool:
         """Record the sender's start, or reject the sender if its data directory is a copy.
 
         Return False if another start of the store has been seen since the RPC began. A sender that is still alive then
@@ -99,10 +99,10 @@ class ConsensusService(MemberService, ConsensusServicer):
                 f"{sender.node} uses the same store as this node, {hex_id(sender.store_id)}: one of the two data "
                 "directories is a copy"
             )
-        if _is_missing_start(header, known):
+        if _is_missing_start(header, known_start):
             self._admission.reject_stale_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is an old copy, or was created again: "
-                f"it lacks a start that {self._member.local.name} knows (incarnation {known.incarnation})"
+                f"it lacks a start that {self._member.local.name} knows (incarnation {known_start.incarnation})"
             )
         if _is_missing_start(header, self._latest_start(sender.node, sender.store_id)):
             return False
@@ -110,10 +110,10 @@ class ConsensusService(MemberService, ConsensusServicer):
             self._starts.record(sender.store_id, Start(header.incarnation, header.start))
         except StorageFailed as error:
             # Do not respond without a durable record, or a restart would lose track of this start.
-            text = (
+            message = (
                 f"{self._member.local.name} cannot record the start of {_describe(sender)}: {error.message}"
             )
-            raise PeerUnreachable(text) from error
+            raise PeerUnreachable(message) from error
         return True
 
     def _deliver(self, sender: Principal, batch: pb.RaftBatch) -> None:
@@ -210,9 +210,9 @@ def latest_start_response(
     start: Start, members: Iterable[RemoteNode], removed: Iterable[NodeId]
 ) -> pb.LatestStartResponse:
     """Build a ``GetLatestStart`` response."""
-    known = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
+    rows = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
     return pb.LatestStartResponse(
-        incarnation=start.incarnation, start=start.number, members=known, removed_stores=removed
+        incarnation=start.incarnation, start=start.number, members=rows, removed_stores=removed
     )
 
 

@@ -93,11 +93,11 @@ class Forwarder:
         self,
         request: Message,
         context: Context,
-        local: Callable[[], Awaitable[Response]],
+        handler: Callable[[], Awaitable[Response]],
         *,
         idempotent: bool = False,
     ) -> Response:
-        """Run ``local`` if this node is the leader; otherwise forward the request.
+        """Run ``handler`` if this node is the leader; otherwise forward the request.
 
         Args:
             request: the message to forward. Its type determines the method.
@@ -112,7 +112,7 @@ class Forwarder:
             Unavailable: the leader rejects this node because it no longer belongs to the cluster.
             DeadlinePassed: the caller's deadline expired.
             RpcFailed: the leader's error, to be relayed to the client unchanged.
-            RaftdError: raised by ``local`` or, with a ``LocalContext``, by the leader.
+            RaftdError: raised by ``handler`` or, with a ``LocalContext``, by the leader.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(remaining_s(context), LEADER_WAIT_S)
@@ -121,20 +121,20 @@ class Forwarder:
         while True:
             try:
                 if self._node.is_leader:
-                    return await self._run_locally(local)
+                    return await self._run_locally(handler)
                 leader = self.leader()
                 if leader is not None and forwarded:
-                    raise _not_leader(self._client.local.name, leader)
+                    raise _not_leader_error(self._client.local.name, leader)
                 if leader is not None:
                     try:
-                        # ``local`` implements the same gRPC method, so the response types match.
+                        # ``handler`` implements the same gRPC method, so the response types match.
                         return cast("Response", await self._forward(request, context, leader))
-                    except RpcFailed as failed:
+                    except RpcFailed as rpc_error:
                         self._on_failure(
-                            failed, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
+                            rpc_error, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
                         )
                         if isinstance(cast("object", context), LocalContext):
-                            raise failed.error() from None
+                            raise rpc_error.error() from None
                         raise
             except _RetryableError as retry:
                 failure = retry.error
@@ -168,10 +168,10 @@ class Forwarder:
             async for response in responses:
                 yield response
 
-    async def _run_locally(self, local: Callable[[], Awaitable[Response]]) -> Response:
+    async def _run_locally(self, handler: Callable[[], Awaitable[Response]]) -> Response:
         try:
             revalidate_principal()  # this node may have been a stale follower when the RPC began
-            return await local()
+            return await handler()
         except (NotLeader, NoLeader) as error:
             raise _RetryableError(error) from None
 
@@ -209,23 +209,25 @@ class Forwarder:
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
 
-    def _on_failure(self, failed: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool) -> None:
+    def _on_failure(
+        self, rpc_error: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool
+    ) -> None:
         """Raise if the leader did not handle the RPC, or rejects this node altogether.
 
         Return normally for an application error, such as an unknown task.
         """
-        if failed.peer_refused:
-            raise failed.client_error(self._client.local.name, leader.name) from None
-        trailing = dict(failed.trailing)
+        if rpc_error.peer_refused:
+            raise rpc_error.client_error(self._client.local.name, leader.name) from None
+        trailing = dict(rpc_error.trailing)
         code = trailing.get(ERROR_KEY)
         if code in SAFE_TO_RETRY:
-            raise _RetryableError(failed.error()) from None
-        lost = BROKEN_KEY in trailing or (code is None and failed.code in _TRANSPORT_CODES)
-        if idempotent and (lost or code == PeerUnreachable.code):
-            raise _RetryableError(failed.error()) from None
-        if lost:
+            raise _RetryableError(rpc_error.error()) from None
+        is_lost = BROKEN_KEY in trailing or (code is None and rpc_error.code in _TRANSPORT_CODES)
+        if idempotent and (is_lost or code == PeerUnreachable.code):
+            raise _RetryableError(rpc_error.error()) from None
+        if is_lost:
             raise OutcomeUnknown(
-                f"the leader {leader.name} was lost before it answered: {failed.details}",
+                f"the leader {leader.name} was lost before it answered: {rpc_error.details}",
                 try_=method.unknown_outcome_hint,
             ) from None
 
@@ -283,9 +285,9 @@ def was_forwarded(context: Context) -> bool:
     return any(key == FORWARDED_KEY for key, _ in context.invocation_metadata() or ())
 
 
-def _not_leader(local: str, leader: RemoteNode) -> NotLeader:
+def _not_leader_error(local_name: str, leader: RemoteNode) -> NotLeader:
     return NotLeader(
-        f"{local} does not lead; {leader.name} does",
+        f"{local_name} does not lead; {leader.name} does",
         try_=f"ask {leader.name} at {leader.address}",
         leader=leader.name,
         address=leader.address,

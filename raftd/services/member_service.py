@@ -94,11 +94,11 @@ def on_leader(
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
         async def wrapper(self: MemberService, request: Message, context: Context) -> Message:
-            local = functools.partial(handler, self, request, context)
+            run_locally = functools.partial(handler, self, request, context)
             if unless(request):
-                return await local()
+                return await run_locally()
             return await self._member.forwarder.leader_or_forward(
-                request, context, local, idempotent=idempotent
+                request, context, run_locally, idempotent=idempotent
             )
 
         return cast("Handler", wrapper)

@@ -59,7 +59,7 @@ def redact(task: Task) -> Task:
     """Strip the fields that the caller may not see. Every response about a task must be built from the result."""
     if (
         task.spec.surroundings_digest
-        and current_principal().has_name
+        and current_principal().has_verified_owner
         and task.spec.owner != current_principal().owner
     ):
         # The digest would let a viewer guess a password offline.
@@ -85,50 +85,50 @@ def _public_fields(record: Task | TaskSpec | Attempt | Measured) -> dict[str, An
     return {name: getattr(record, name) for name in _PUBLIC_FIELDS[type(record)]}
 
 
-def validate(state: State, name: str) -> Rejection | None:
+def validate_access(state: State, target: str) -> Rejection | None:
     """Return a rejection if the caller may not modify a task or job (``t5``, ``j2``) or read its output.
 
     Unassigned ids are rejected, because they may go to another owner. Evicted ids are allowed.
     """
     if not is_restricted():
         return None
-    if name.startswith("j"):
-        number = parse_id(name, "j")
-        job = state.jobs.get(number)
+    if target.startswith("j"):
+        target_id = parse_id(target, "j")
+        job = state.jobs.get(target_id)
         if job is None:
-            return job_not_found(number) if number >= state.next_job_id else None
+            return job_not_found(target_id) if target_id >= state.next_job_id else None
         spec = sample_spec(state, job)
-    elif (task := state.tasks.get(number := parse_id(name, "t"))) is not None:
+    elif (task := state.tasks.get(target_id := parse_id(target, "t"))) is not None:
         spec = task.spec
     else:
-        is_deferred = any(number in state.jobs[job_id].task_ids for job_id in state.arrays)
-        return task_not_found(number) if is_deferred or number >= state.next_task_id else None
+        is_deferred = any(target_id in state.jobs[job_id].task_ids for job_id in state.arrays)
+        return task_not_found(target_id) if is_deferred or target_id >= state.next_task_id else None
     if not is_hidden(spec):
         return None
     return Rejection(
         "refused",
-        f"{name} belongs to {spec.owner or 'another owner'}, and you may use only your own tasks",
+        f"{target} belongs to {spec.owner or 'another owner'}, and you may use only your own tasks",
         "ask its owner or an operator. To list your own: raftctl task list --mine",
     )
 
 
-async def check(member: ServingMember, name: str, context: Context) -> None:
-    """Like ``validate``, but confirm a rejection with a linearizable read and raise it."""
-    if validate(member.state, name) is not None:
+async def authorize(member: ServingMember, target: str, context: Context) -> None:
+    """Like ``validate_access``, but confirm a rejection with a linearizable read and raise it."""
+    if validate_access(member.state, target) is not None:
         await member.forwarder.read_barrier(context)
-        if (rejection := validate(member.state, name)) is not None:
+        if (rejection := validate_access(member.state, target)) is not None:
             raise from_code(rejection.code, rejection.message, rejection.try_)
 
 
-def scope_id(text: str) -> str:
+def scope_id(raw_id: str) -> str:
     """Prefix a client-chosen id, such as a request id, with its owner to prevent collisions between owners.
 
     Idempotent, because both a forwarding follower and the leader may apply it.
     """
     principal = current_principal()
-    if not text or not principal.has_name:
-        return text
-    return principal.owner + OWNER_SEPARATOR + text.removeprefix(principal.owner + OWNER_SEPARATOR)
+    if not raw_id or not principal.has_verified_owner:
+        return raw_id
+    return principal.owner + OWNER_SEPARATOR + raw_id.removeprefix(principal.owner + OWNER_SEPARATOR)
 
 
 def invitation_for_schedule(state: State, now_ms: int) -> str:
@@ -153,7 +153,7 @@ def invitation_for_schedule(state: State, now_ms: int) -> str:
 def assign_owner(submissions: Iterable[pb.Submission]) -> None:
     """Make the caller the owner of the submissions. A client with the cluster token may specify any owner."""
     principal = current_principal()
-    for submission in submissions if principal.has_name else ():
+    for submission in submissions if principal.has_verified_owner else ():
         submission.owner = principal.owner
         # Otherwise a caller could keep another owner's tasks alive, or run code in that owner's interpreter.
         submission.client, submission.program = scope_id(submission.client), scope_id(submission.program)

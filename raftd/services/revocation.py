@@ -20,7 +20,7 @@ class MemberVerifier(CredentialVerifier):
 
     def __init__(self, member: ServingMember) -> None:
         self._member = member
-        self._committed_at_start = member.directory.recovered.hard_state.commit
+        self._startup_commit = member.directory.recovered.hard_state.commit
         self._indexed: tuple[Invitation, ...] = ()
         self._by_id: dict[str, Invitation] = {}
 
@@ -45,7 +45,7 @@ class MemberVerifier(CredentialVerifier):
 
     def check(self, principal: Principal) -> None:
         """See ``CredentialVerifier``."""
-        if self._member.state.applied_index < self._committed_at_start and principal.has_name:
+        if self._member.state.applied_index < self._startup_commit and principal.has_verified_owner:
             # An unapplied entry may revoke the invitation or finish the attempt.
             raise NoLeader(f"{self._member.local.name} still reads its log", try_="ask another node")
         if principal.attempt is not None:
@@ -85,12 +85,12 @@ class MemberVerifier(CredentialVerifier):
             rejection = invitation_error(worker.node)
         raise from_code(rejection.code, rejection.message, rejection.try_)
 
-    def _require_invitation(self, id_: str, name: str, index: int) -> Invitation:
+    def _require_invitation(self, invitation_id: str, name: str, index: int) -> Invitation:
         """Return a valid invitation, or raise. It was created at or before log index ``index``."""
         state = self._member.state
         if state.invitations is not self._indexed:
             self._indexed, self._by_id = state.invitations, {entry.id: entry for entry in state.invitations}
-        invitation = self._by_id.get(id_)
+        invitation = self._by_id.get(invitation_id)
         if invitation is None and state.applied_index < index:
             # Do not wait for the log: anyone can forge a token with an arbitrary index.
             self._require_leader(f"the invitation {name}")

@@ -14,7 +14,7 @@ from raftd.rpc.authentication.token_auth import ClientInterceptor
 from raftd.rpc.authorization import CredentialVerifier
 from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.principal import current_principal
-from raftd.rpc.server import Ports
+from raftd.rpc.server import Listeners
 from raftd.services.consensus import latest_start_response
 from raftd.storage.start_history import Start
 from raftd.transport.channels import LocalNode, RemoteNode
@@ -22,7 +22,7 @@ from raftd.transport.member_client import LATEST_START
 from raftd.transport.partitions import FaultTable
 
 
-class StartupServer(Ports):
+class StartupServer(Listeners):
     """Serves ``GetLatestStart``, and rejects all other RPCs with a retryable error.
 
     Args:

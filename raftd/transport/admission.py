@@ -40,7 +40,7 @@ class LogOnce:
     def __init__(self) -> None:
         self._reasons: set[str] = set()
 
-    def once(self, level: int, reason: str) -> None:
+    def log(self, level: int, reason: str) -> None:
         """Log the message unless it has been logged before."""
         if reason in self._reasons:
             return
@@ -56,7 +56,7 @@ class Admission:
     def __init__(self, local: LocalNode, stores: StoreDirectory) -> None:
         self._local = local
         self._stores = stores
-        self._log = LogOnce()
+        self._log_once = LogOnce()
 
     def check(self, sender: CallerIdentity, *, require_store_id: bool) -> None:
         """Reject a sender that does not belong to the cluster.
@@ -102,7 +102,7 @@ class Admission:
         if self._stores.name_of(store_id):
             return
         detail = f"; the member of that name is store {hex_id(member_store_id)}" if member_store_id else ""
-        self._log.once(
+        self._log_once.log(
             logging.WARNING if member_store_id else logging.INFO,
             f"received a message from {name}, store {hex_id(store_id)}, "
             f"which {self._local.name} does not know as a member{detail}",
@@ -117,5 +117,5 @@ class Admission:
         self._raise(OldCopy(reason, try_=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:
-        self._log.once(logging.ERROR, f"rejected peer: {error.message}")
+        self._log_once.log(logging.ERROR, f"rejected peer: {error.message}")
         raise error

@@ -29,14 +29,14 @@ class GrpcAttachStream:
         check: raises if the signing key that authenticated the leader may no longer be valid.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata, check: Callable[[], None]) -> None:
-        self._check = check
+    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata, check_keys: Callable[[], None]) -> None:
+        self._check_keys = check_keys
         self._channel = channel
         self._stream = Stream(SchedulerStub(channel).Attach(metadata=metadata))
 
     async def send(self, message: AttachUp) -> None:
         """Send one message, subject to flow control."""
-        self._check()
+        self._check_keys()
         try:
             await self._stream.write(UP.to_message(message))
         except grpc.aio.AioRpcError as error:
@@ -48,7 +48,7 @@ class GrpcAttachStream:
             message = await self._stream.read()
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error).error() from None
-        self._check()
+        self._check_keys()
         return DOWN.from_message(message)
 
     async def close(self) -> None:
@@ -66,6 +66,6 @@ class GrpcAttachTransport:
     async def connect(self, leader_name: str, address: str) -> GrpcAttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
         leader, tls = RemoteNode(leader_name, 0, address), self._client.local.tls
-        check = partial(tls.check_keys, *tls.keys)
+        check_keys = partial(tls.check_keys, *tls.keys)
         channel = await self._client.open_connected(leader, bulk=False)
-        return GrpcAttachStream(channel, self._client.metadata(leader), check)
+        return GrpcAttachStream(channel, self._client.metadata(leader), check_keys)

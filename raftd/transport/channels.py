@@ -47,7 +47,7 @@ class LocalNode(Struct, frozen=True):
         tokens: the cluster token for each of ``TlsConfig.keys``; empty on a worker. Nodes never send them.
         address: the address that the node serves on.
         start: a random per-process nonce that lets peers detect a restart; 0 if unknown.
-        own_starts: all start nonces recorded in a member's data directory. Used only by Raft streams.
+        start_history: all start nonces recorded in a member's data directory. Used only by Raft streams.
     """
 
     cluster_id: int
@@ -57,7 +57,7 @@ class LocalNode(Struct, frozen=True):
     tokens: dict[str, str] = {}
     address: str = ""
     start: int = 0
-    own_starts: Container[int] = ()
+    start_history: Container[int] = ()
 
 
 class RemoteNode(Struct, frozen=True):
@@ -68,9 +68,9 @@ class RemoteNode(Struct, frozen=True):
     address: str
 
 
-def hex_id(number: int) -> str:
+def hex_id(value: int) -> str:
     """Format a cluster id or store id for display."""
-    return f"{number:016x}"
+    return f"{value:016x}"
 
 
 def rpc_metadata(local: LocalNode, remote: RemoteNode) -> Metadata:
@@ -98,7 +98,7 @@ class CallerIdentity(Struct, frozen=True):
 def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
     """Parse the sender identity from RPC metadata. Malformed ids become 0."""
 
-    def number(key: str) -> int:
+    def read_id(key: str) -> int:
         try:
             return int(str(metadata.get(key, "0")), 16)
         except ValueError:
@@ -106,9 +106,9 @@ def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
 
     return CallerIdentity(
         name=str(metadata.get(FROM_NAME, "")),
-        store_id=number(FROM_STORE),
-        cluster_id=number(CLUSTER),
-        receiver_store_id=number(TO_STORE),
+        store_id=read_id(FROM_STORE),
+        cluster_id=read_id(CLUSTER),
+        receiver_store_id=read_id(TO_STORE),
     )
 
 

@@ -46,14 +46,14 @@ class LeaderDiscovery:
 
     def __init__(
         self,
-        reports: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
-        join: Callable[[], Sequence[str]],
-        known: Iterable[Member],
+        open_watch: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
+        get_seeds: Callable[[], Sequence[str]],
+        members: Iterable[Member],
         persist: Callable[[Sequence[Member]], None],
     ) -> None:
-        self._reports = reports
-        self._join = join
-        self._members = tuple(known)
+        self._open_watch = open_watch
+        self._get_seeds = get_seeds
+        self._members = tuple(members)
         self._persist = persist
         self._removed_stores: frozenset[int] = frozenset()
         self._leader: Leader | None = None
@@ -157,10 +157,10 @@ class LeaderDiscovery:
         successor when the leader fails.
         """
         remotes = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
-        known = {remote.address for remote in remotes}
+        seen = {remote.address for remote in remotes}
         random.shuffle(remotes)
         remotes.sort(key=lambda remote: self._leader is not None and remote.name == self._leader[0])
-        return remotes + [RemoteNode("", 0, address) for address in self._join() if address not in known]
+        return remotes + [RemoteNode("", 0, address) for address in self._get_seeds() if address not in seen]
 
     async def _watch(self, remote: RemoteNode) -> bool:
         """Watch one member until it fails or reports no usable leader for ``NO_LEADER_TIMEOUT_S``.
@@ -171,19 +171,19 @@ class LeaderDiscovery:
         self._mark_unconfirmed()
         self._wake.clear()
         was_confirmed = False
-        reader = asyncio.create_task(self._read(remote), name=f"ask {remote.name or remote.address}")
+        reader = asyncio.create_task(self._read_reports(remote), name=f"ask {remote.name or remote.address}")
         reader.add_done_callback(lambda _: self._wake.set())
         loop = asyncio.get_running_loop()
         try:
             while not reader.done():
                 was_confirmed = was_confirmed or self._is_confirmed
-                left_s = (
+                wait_s = (
                     None if self._is_confirmed else self._unconfirmed_at_s + NO_LEADER_TIMEOUT_S - loop.time()
                 )
-                if left_s is not None and left_s <= 0:
+                if wait_s is not None and wait_s <= 0:
                     break
                 try:
-                    async with asyncio.timeout(left_s):
+                    async with asyncio.timeout(wait_s):
                         await self._wake.wait()
                 except TimeoutError:
                     continue
@@ -196,12 +196,12 @@ class LeaderDiscovery:
             reader.result()
         return was_confirmed
 
-    async def _read(self, remote: RemoteNode) -> None:
+    async def _read_reports(self, remote: RemoteNode) -> None:
         peer = f"{remote.name or 'the node'} at {remote.address}"
         try:
-            async with aclosing(self._reports(remote)) as reports:
+            async with aclosing(self._open_watch(remote)) as reports:
                 async for report in reports:
-                    await self._handle(report)
+                    await self._handle_report(report)
         except StoreRemoved:
             raise
         except RaftdError as error:
@@ -210,7 +210,7 @@ class LeaderDiscovery:
             # A bug triggered by one member must not stop discovery.
             log.exception("unexpected error in leader discovery through %s", peer)
 
-    async def _handle(self, report: MemberReport) -> None:
+    async def _handle_report(self, report: MemberReport) -> None:
         self._removed_stores = report.removed_stores
         if report.members and report.members != self._members and report.term >= self._term:
             self._members = report.members

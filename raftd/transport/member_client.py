@@ -41,9 +41,9 @@ class GrpcMemberClient:
         remote: resolves a store id to a node, or None if unknown.
     """
 
-    def __init__(self, client: PeerClient, remote: Callable[[NodeId], RemoteNode | None]) -> None:
+    def __init__(self, client: PeerClient, resolve_node: Callable[[NodeId], RemoteNode | None]) -> None:
         self._client = client
-        self._remote = remote
+        self._resolve_node = resolve_node
 
     async def read_index(self, leader: NodeId, timeout_s: float) -> int:
         """Return the index that this node must apply before it serves a linearizable read (thesis §6.4).
@@ -56,14 +56,14 @@ class GrpcMemberClient:
         data = await self._unary(leader, READ_INDEX, consensus_pb2.ReadIndexRequest(), timeout_s)
         return consensus_pb2.ReadIndexResponse.FromString(data).index
 
-    async def exchange(self, member: NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
+    async def exchange_digest(self, member: NodeId, digest: StateDigest, timeout_s: float) -> StateDigest:
         """Send this node's state digest to a member and return the member's digest.
 
         Raises:
             PeerUnreachable: the member is unreachable.
             RaftdError: it rejected the RPC, or its version does not implement it.
         """
-        data = await self._unary(member, COMPARE_STATES, DIGEST.to_message(own), timeout_s)
+        data = await self._unary(member, COMPARE_STATES, DIGEST.to_message(digest), timeout_s)
         return DIGEST.from_message(consensus_pb2.StateDigest.FromString(data))
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
@@ -104,13 +104,13 @@ class GrpcMemberClient:
         )
 
         async def consume() -> int:
-            last = b""
+            final_response = b""
             async for data in self._client.stream(
                 remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
             ):
                 record_progress()
-                last = data
-            return scheduler_pb2.HandOverLogsResponse.FromString(last).lacking_count
+                final_response = data
+            return scheduler_pb2.HandOverLogsResponse.FromString(final_response).lacking_count
 
         try:
             return await with_stall_timeout(consume(), HANDOFF_STALL_S)
@@ -120,7 +120,7 @@ class GrpcMemberClient:
             raise failure.error() from None
 
     async def _unary(self, member: NodeId, method: str, request: Message, timeout_s: float) -> bytes:
-        remote = self._remote(member)
+        remote = self._resolve_node(member)
         if remote is None:
             raise PeerUnreachable(f"the address of store {member:016x} is not known")
         try:

@@ -55,7 +55,7 @@ class Network:
         self._linger_s = linger_s
         self._senders: dict[NodeId, RaftSender] = {}
         self._remotes: dict[NodeId, RemoteNode] = {}
-        self._recorded: dict[NodeId, RemoteNode] = {}
+        self._configured: dict[NodeId, RemoteNode] = {}
         """The peers as last passed to ``set_members``."""
         self._learned: OrderedDict[NodeId, RemoteNode] = OrderedDict()
         self._linger_timers: dict[NodeId, asyncio.TimerHandle] = {}
@@ -78,9 +78,9 @@ class Network:
         has changed since the previous call.
         """
         peers = {remote.store_id: remote for remote in members if remote.store_id != self._local.store_id}
-        recorded, self._recorded = self._recorded, dict(peers)
+        configured, self._configured = self._configured, dict(peers)
         for store_id, remote in peers.items():
-            if recorded.get(store_id) == remote:
+            if configured.get(store_id) == remote:
                 peers[store_id] = self._remotes[store_id]
         previous, self._remotes = self._remotes, peers
         loop = asyncio.get_running_loop()
@@ -174,7 +174,7 @@ class Network:
                 return
 
     async def probe_peers_while(
-        self, condition: Callable[[], bool], every_s: float = PROBE_INTERVAL_S
+        self, condition: Callable[[], bool], interval_s: float = PROBE_INTERVAL_S
     ) -> None:
         """Probe all peers periodically whenever ``condition`` holds. Runs until cancelled.
 
@@ -182,12 +182,12 @@ class Network:
         probes. Each rejection confirms that another member knows about the removal.
         """
         while True:
-            await asyncio.sleep(until_next_multiple_s(every_s))
+            await asyncio.sleep(until_next_multiple_s(interval_s))
             if condition():
                 for sender in self._senders.values():
                     sender.probe()
 
-    async def probe_relocated(self, moved: Sequence[RemoteNode], condition: Callable[[], bool]) -> None:
+    async def probe_relocated(self, remotes: Sequence[RemoteNode], condition: Callable[[], bool]) -> None:
         """Probe peers at their new addresses whenever ``condition`` holds. Runs until cancelled.
 
         This is needed when several nodes changed address while down, leaving the log stale for all of them. The
@@ -195,7 +195,7 @@ class Network:
         """
         while True:
             if condition():
-                for remote in moved:
+                for remote in remotes:
                     self.learn(remote)
             await asyncio.sleep(until_next_multiple_s(PROBE_INTERVAL_S))
 

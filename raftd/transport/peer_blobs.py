@@ -26,7 +26,7 @@ GET_COPIES = "/raftd.v1.Blobs/GetCopies"
 RENEW_COPIES = "/raftd.v1.Blobs/RenewCopies"
 HOLD = "/raftd.v1.Blobs/Hold"
 
-Piece: TypeAlias = Mapping[BlobRef, bytes]
+Chunk: TypeAlias = Mapping[BlobRef, bytes]
 """One message's payload: several small blobs, or the next frame of a large one."""
 
 
@@ -40,15 +40,15 @@ def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
     return BlobRef(message.digest, message.size_bytes)
 
 
-def encode_piece(piece: Piece, *, has_more: bool = False) -> pb.Copies:
+def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Copies:
     """Convert a piece to protobuf."""
     message = pb.Copies(has_more=has_more)
-    for ref, data in piece.items():
+    for ref, data in chunk.items():
         message.copies.add(blob=encode_ref(ref), data=data)
     return message
 
 
-def decode_piece(message: pb.Copies) -> Piece:
+def decode_chunk(message: pb.Copies) -> Chunk:
     """Convert a piece from protobuf."""
     return {decode_ref(copy.blob): copy.data for copy in message.copies}
 
@@ -63,47 +63,47 @@ class GrpcPeerBlobs:
         remote: resolves a node name, or returns None if it is unknown.
     """
 
-    def __init__(self, client: PeerClient, remote: Callable[[str], RemoteNode | None]) -> None:
+    def __init__(self, client: PeerClient, resolve_node: Callable[[str], RemoteNode | None]) -> None:
         self._client = client
-        self._remote = remote
+        self._resolve_node = resolve_node
         self._pushes: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
         self._pulls: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
 
-    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece]) -> None:
+    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
         """Upload a group of blobs. Return once the peer has verified and persisted them."""
         with self._pushes[node].join() as progress:
-            await self._push(node, refs, pieces, progress)
+            await self._push(node, refs, chunks, progress)
             progress()
 
     async def _push(
-        self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Piece], progress: Callable[[], None]
+        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], progress: Callable[[], None]
     ) -> None:
         remote = self._resolve(node)
         channel = await self._client.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
-        first = await anext(pieces)
+        first = await anext(chunks)
         try:
             if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
                 # The peer sees a unary RPC as a single-message stream, and it costs half the CPU of a streaming RPC.
                 rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
-                await rpc(encode_piece(first).SerializeToString(), metadata=self._client.metadata(remote))
-                await anext(pieces, None)  # the producer counts a piece as sent when the next is requested
+                await rpc(encode_chunk(first).SerializeToString(), metadata=self._client.metadata(remote))
+                await anext(chunks, None)  # the producer counts a piece as sent when the next is requested
             else:
                 call = BlobsStub(channel).PutCopies(metadata=self._client.metadata(remote))
-                rest = (encode_piece(piece) async for piece in pieces)
-                await upload(call, encode_piece(first, has_more=True), rest, progress)
+                rest = (encode_chunk(chunk) async for chunk in chunks)
+                await upload(call, encode_chunk(first, has_more=True), rest, progress)
         except grpc.aio.AioRpcError as error:
             raise _typed_error(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"{node} was lost before it had the blobs") from None
 
-    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Piece, None]:
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Download a group of blobs, skipping those that the peer does not have."""
         request = pb.GetCopiesRequest(digests=digests).SerializeToString()
         async with aclosing(self._stream(node, GET_COPIES, request)) as responses:
             with self._pulls[node].join() as progress:
                 async for data in responses:
                     progress()
-                    yield decode_piece(pb.Copies.FromString(data))
+                    yield decode_chunk(pb.Copies.FromString(data))
 
     async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Have a member verify or fetch a group of blobs. Return the failure messages by digest."""
@@ -132,13 +132,13 @@ class GrpcPeerBlobs:
         request = pb.RenewCopiesRequest(blobs=map(encode_ref, refs))
         await self._unary(node, RENEW_COPIES, request.SerializeToString(), timeout_s)
 
-    async def record(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
+    async def stat(self, node: str, digest: str, timeout_s: float) -> BlobRecord:
         """Look up a blob's size and holders through a peer. Raises ``BlobNotFound`` if the leader has no record."""
         data = await self._unary(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
         response = pb.StatBlobResponse.FromString(data)
         return BlobRecord(decode_ref(response.blob), tuple(response.holders))
 
-    async def enter(
+    async def record_holders(
         self, node: str, ref: BlobRef, holders: Sequence[str], task_id: int, timeout_s: float
     ) -> Sequence[str]:
         """Register a blob's holders, or the task about to upload it, through a peer. Return the next voters."""
@@ -153,7 +153,7 @@ class GrpcPeerBlobs:
             raise failure.error() from None
 
     def _resolve(self, node: str) -> RemoteNode:
-        remote = self._remote(node)
+        remote = self._resolve_node(node)
         if remote is None:
             raise PeerUnreachable(f"the cluster has no other node {node}")
         return remote

@@ -130,10 +130,10 @@ class PeerClient:
         self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
         """Pooled channels, each with the certificate and signing keys that were current when it was opened."""
         self._last_used_s: dict[tuple[Purpose, RemoteNode], float] = {}
-        self._replaced: list[grpc.aio.Channel] = []
+        self._retired: list[grpc.aio.Channel] = []
         """Channels retired by key rotation. Closing them early would cancel tasks that still await responses."""
 
-    async def _channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
+    async def _get_channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the pooled channel, reopening it if its credentials are stale."""
         identity, keys = self.local.tls.identity, self.local.tls.keys
         self._last_used_s[purpose, remote] = asyncio.get_running_loop().time()
@@ -141,7 +141,7 @@ class PeerClient:
             await self._close_idle()
         cached = self._channels.get((purpose, remote))
         if cached is not None and cached[2] != keys:
-            self._replaced.append(cached[0])
+            self._retired.append(cached[0])
             cached = None
         # A channel reconnects with its original certificate, even an expired one. An established connection keeps
         # working, so replace the channel only once it is disconnected and has no RPCs in flight.
@@ -191,7 +191,7 @@ class PeerClient:
             PeerUnreachable: the peer is unreachable or partitioned. Nothing was sent.
         """
         self._check_partition(remote)
-        channel = await self._channel(purpose, remote)
+        channel = await self._get_channel(purpose, remote)
         await self._wait_connected(channel, remote, timeout)
         return channel
 
@@ -325,5 +325,5 @@ class PeerClient:
         while self._channels:
             _, (channel, _, _) = self._channels.popitem()
             await channel.close()
-        while self._replaced:
-            await self._replaced.pop().close()
+        while self._retired:
+            await self._retired.pop().close()

@@ -62,7 +62,7 @@ def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.
         address=local.address,
         incarnation=incarnation,
         start=local.start,
-        shown_start=known_start if known_start in local.own_starts else 0,
+        shown_start=known_start if known_start in local.start_history else 0,
     )
 
 
@@ -112,7 +112,7 @@ class RaftSender:
             self._queued_bytes += size_bytes
         if self._queued_bytes > QUEUE_BYTES:
             while self._queued_bytes > QUEUE_BYTES // 2:
-                self._take_batch()
+                self._dequeue_batch()
             self._on_unreachable(self.remote.store_id)
         self._batch_due.set()
 
@@ -156,7 +156,7 @@ class RaftSender:
             while True:
                 await self._batch_due.wait()
                 self._local.tls.check_keys(*keys)
-                messages = self._take_batch()
+                messages = self._dequeue_batch()
                 if not self._queue:
                     self._batch_due.clear()
                 # Always send the current incarnation. A receiver that has seen a higher one rejects this node's data
@@ -174,7 +174,7 @@ class RaftSender:
         finally:
             stream.call.cancel()
 
-    def _take_batch(self) -> list[pb.RaftMessage]:
+    def _dequeue_batch(self) -> list[pb.RaftMessage]:
         """Dequeue up to ``BATCH_BYTES`` of messages. An oversized message forms its own batch."""
         messages: list[pb.RaftMessage] = []
         batch_bytes = 0

@@ -42,22 +42,22 @@ class SnapshotSender:
     Args:
         incarnation: returns this node's current incarnation.
         remote: resolves a store id to a node, or None if unknown.
-        stall_s, finish_s: see ``STALL_TIMEOUT_S`` and ``FINISH_TIMEOUT_S``.
+        stall_timeout_s, finish_timeout_s: see ``STALL_TIMEOUT_S`` and ``FINISH_TIMEOUT_S``.
     """
 
     def __init__(
         self,
         client: PeerClient,
         incarnation: Callable[[], int],
-        remote: Callable[[NodeId], RemoteNode | None],
-        stall_s: float = STALL_TIMEOUT_S,
-        finish_s: float = FINISH_TIMEOUT_S,
+        resolve_node: Callable[[NodeId], RemoteNode | None],
+        stall_timeout_s: float = STALL_TIMEOUT_S,
+        finish_timeout_s: float = FINISH_TIMEOUT_S,
     ) -> None:
         self._client = client
         self._incarnation = incarnation
-        self._remote = remote
-        self._stall_s = stall_s
-        self._finish_s = finish_s
+        self._resolve_node = resolve_node
+        self._stall_timeout_s = stall_timeout_s
+        self._finish_timeout_s = finish_timeout_s
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         """Send one snapshot. Return once the receiver has persisted it and handed it to its Raft core.
@@ -66,7 +66,7 @@ class SnapshotSender:
             PeerUnreachable: the receiver is unreachable, or the transfer stalled.
             RaftdError: the receiver rejected the snapshot.
         """
-        remote = self._remote(announcement.receiver)
+        remote = self._resolve_node(announcement.receiver)
         if remote is None:
             raise PeerUnreachable(f"the address of store {announcement.receiver:016x} is not known")
         async with await self._client.open_connected(remote) as channel:
@@ -83,7 +83,7 @@ class SnapshotSender:
         tracker = StatusTracker(call)
         try:
             await self._write_all(call, announcement, chunks)
-            async with asyncio.timeout(self._finish_s):
+            async with asyncio.timeout(self._finish_timeout_s):
                 await call
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.BaseError):
             raise wrap_rpc_error(await tracker.status()).error() from None
@@ -102,11 +102,11 @@ class SnapshotSender:
         offset = 0
         async for data in chunks:
             for start in range(0, len(data), CHUNK_BYTES):
-                piece = data[start : start + CHUNK_BYTES]
-                await self._write(call, pb.SnapshotChunk(offset=offset, data=piece, crc32=crc32(piece)))
-                offset += len(piece)
+                chunk = data[start : start + CHUNK_BYTES]
+                await self._write(call, pb.SnapshotChunk(offset=offset, data=chunk, crc32=crc32(chunk)))
+                offset += len(chunk)
         await call.done_writing()
 
     async def _write(self, call: SnapshotCall, chunk: pb.SnapshotChunk) -> None:
-        async with asyncio.timeout(self._stall_s):
+        async with asyncio.timeout(self._stall_timeout_s):
             await call.write(chunk)

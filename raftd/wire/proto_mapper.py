@@ -35,7 +35,7 @@ from raftd.errors import InvalidRequest, UnknownFormat
 R = TypeVar("R", bound=Struct)
 M = TypeVar("M", bound=Message)
 
-Convert = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 
 class _Field(NamedTuple):
@@ -49,30 +49,30 @@ class _Field(NamedTuple):
 
     name: str
     type: Any
-    counterpart: Any
+    descriptor: Any
     default: Any
 
     @property
     def path(self) -> str:
         """The protobuf field name."""
-        name: str = self.counterpart.name
+        name: str = self.descriptor.name
         return name
 
-    def encode_source(self, convert: Convert | None) -> str:
+    def encode_source(self, convert: Converter | None) -> str:
         """Return a Python expression that encodes this field from the record ``value``. None means unset."""
         access, call = f"value.{self.name}", f"convert_{self.name}(found)"
-        has_presence = self.counterpart.has_presence
+        has_presence = self.descriptor.has_presence
         if convert is None:
             return access if has_presence else f"{access} or None"
         return f"{call} if (found := {access}){' is not None' if has_presence else ''} else None"
 
-    def decode_source(self, convert: Convert | None) -> str:
+    def decode_source(self, convert: Converter | None) -> str:
         """Return a Python expression that decodes this field from the message ``value``."""
         access, default = f"value.{self.path}", f"default_{self.name}"
         result = access if convert is None else f"convert_{self.name}({access})"
         if self.default is NODEFAULT:
             return result
-        if self.counterpart.has_presence:
+        if self.descriptor.has_presence:
             return f"{result} if value.HasField({self.path!r}) else {default}"
         if convert is None:
             return f"{access} or {default}"
@@ -105,7 +105,7 @@ class ProtoMapper(Generic[R, M]):
         self.record = record
         self._message = message
         self._renamed, self._only_record, self._only_message = names or {}, set(only_record), only_message
-        self._functions: dict[tuple[str, ...], Convert] = {}
+        self._converters: dict[tuple[str, ...], Converter] = {}
         _MAPPERS[record, message.DESCRIPTOR.full_name] = self
 
     @cached_property
@@ -140,12 +140,12 @@ class ProtoMapper(Generic[R, M]):
 
     def to_message(self, value: R, **overrides: Any) -> M:
         """Encode a record. ``overrides`` take precedence over its fields."""
-        message: M = self.function("message", *overrides)(value, *overrides.values())
+        message: M = self.get_converter("message", *overrides)(value, *overrides.values())
         return message
 
     def values(self, value: R, **overrides: Any) -> dict[str, Any]:
         """Like ``to_message``, but return the fields as a dict, so that the caller can merge several records."""
-        fields: dict[str, Any] = self.function("dict", *overrides)(value, *overrides.values())
+        fields: dict[str, Any] = self.get_converter("dict", *overrides)(value, *overrides.values())
         return fields
 
     def from_message(self, message: M, **overrides: Any) -> R:
@@ -155,10 +155,10 @@ class ProtoMapper(Generic[R, M]):
             InvalidRequest: an id is malformed.
             UnknownFormat: an enum value is unknown to this version.
         """
-        record: R = self.function("record", *overrides)(message, *overrides.values())
+        record: R = self.get_converter("record", *overrides)(message, *overrides.values())
         return record
 
-    def function(self, target: str, *overrides: str) -> Convert:
+    def get_converter(self, target: str, *overrides: str) -> Converter:
         """Return a generated conversion function, compiling it on first use.
 
         Looping over the fields would take 1.5 times as long, and conversion is a tenth of a leader's CPU time.
@@ -167,24 +167,24 @@ class ProtoMapper(Generic[R, M]):
             target: the function's result: ``record``, ``message``, or a ``dict`` of message fields.
             overrides: fields whose values the function takes as extra arguments.
         """
-        function = self._functions.get((target, *overrides))
-        if function is None:
-            encodes = target != "record"
-            names: dict[str, Any] = {"record": self.record, "message": self._message}
+        converter = self._converters.get((target, *overrides))
+        if converter is None:
+            encoding = target != "record"
+            scope: dict[str, Any] = {"record": self.record, "message": self._message}
             fields = {name: name for name in overrides}
             for field in self.fields:
-                name = field.path if encodes else field.name
+                name = field.path if encoding else field.name
                 if name not in overrides:
-                    convert = _lazy_converter(field, names, encodes=encodes)
-                    fields[name] = field.encode_source(convert) if encodes else field.decode_source(convert)
-                    names[f"convert_{field.name}"], names[f"default_{field.name}"] = convert, field.default
+                    convert = _lazy_converter(field, scope, encoding=encoding)
+                    fields[name] = field.encode_source(convert) if encoding else field.decode_source(convert)
+                    scope[f"convert_{field.name}"], scope[f"default_{field.name}"] = convert, field.default
             arguments = ", ".join(
                 f"**{{{name!r}: {expression}}}" if iskeyword(name) else f"{name}={expression}"
                 for name, expression in fields.items()
             )
             source = f"lambda {', '.join(('value', *overrides))}: {target}({arguments})"
-            function = self._functions[target, *overrides] = eval(source, names)
-        return function
+            converter = self._converters[target, *overrides] = eval(source, scope)
+        return converter
 
 
 _MAPPERS: dict[tuple[type[Any], str], ProtoMapper[Any, Any]] = {}
@@ -197,24 +197,24 @@ def validate_mappers() -> int:
     Raises:
         TypeError: a field is missing on one side, or its types do not match.
     """
-    compared: set[ProtoMapper[Any, Any]] = set()
+    validated: set[ProtoMapper[Any, Any]] = set()
     # Building converters for nested records registers more mappers.
-    while new := [mapper for mapper in _MAPPERS.values() if mapper not in compared]:
-        compared.update(new)
-        for field in (field for mapper in new for field in mapper.fields):
-            for encodes in (True, False):
-                _converter(field.type, field.counterpart, encodes=encodes)
-    return sum(len(mapper.fields) for mapper in compared)
+    while pending := [mapper for mapper in _MAPPERS.values() if mapper not in validated]:
+        validated.update(pending)
+        for field in (field for mapper in pending for field in mapper.fields):
+            for encoding in (True, False):
+                _converter(field.type, field.descriptor, encoding=encoding)
+    return sum(len(mapper.fields) for mapper in validated)
 
 
 def _record_fields(record: type[Any]) -> Iterable[structs.FieldInfo]:
     """Return the fields of a struct or dataclass. Dataclass defaults are ignored."""
     if issubclass(record, Struct):
         return structs.fields(record)
-    return [structs.FieldInfo(name, name, kind) for name, kind in get_type_hints(record).items()]
+    return [structs.FieldInfo(name, name, type_) for name, type_ in get_type_hints(record).items()]
 
 
-def _lazy_converter(field: _Field, names: dict[str, Any], *, encodes: bool) -> Convert | None:
+def _lazy_converter(field: _Field, scope: dict[str, Any], *, encoding: bool) -> Converter | None:
     """Like ``_converter``, but defer compiling a nested message's converter until its first use.
 
     A short-lived CLI command converts few messages, and most of their nested messages are unset.
@@ -222,55 +222,55 @@ def _lazy_converter(field: _Field, names: dict[str, Any], *, encodes: bool) -> C
     Args:
         names: the generated function's globals, where the stub replaces itself with the compiled converter.
     """
-    if field.counterpart.message_type is None:
-        return _converter(field.type, field.counterpart, encodes=encodes)
+    if field.descriptor.message_type is None:
+        return _converter(field.type, field.descriptor, encoding=encoding)
 
-    def first_use(value: Any) -> Any:
-        convert = _converter(field.type, field.counterpart, encodes=encodes)
+    def stub(value: Any) -> Any:
+        convert = _converter(field.type, field.descriptor, encoding=encoding)
         assert convert is not None, "a message always needs a converter"
-        names[f"convert_{field.name}"] = convert
+        scope[f"convert_{field.name}"] = convert
         return convert(value)
 
-    return first_use
+    return stub
 
 
-def _converter(kind: Any, field: Any, *, encodes: bool) -> Convert | None:
+def _converter(type_: Any, field: Any, *, encoding: bool) -> Converter | None:
     """Return the encoder or decoder for a field, or None if its values need no conversion.
 
     Args:
         kind: the record field's type.
         field: the protobuf field descriptor.
     """
-    origin, args = get_origin(kind), get_args(kind)
+    origin, args = get_origin(type_), get_args(type_)
     if origin is Annotated:
-        letter = (kind.__metadata__[0].extra or {}).get("letter")
+        letter = (type_.__metadata__[0].extra or {}).get("letter")
         if letter is None:
             return None
-        return (lambda number: f"{letter}{number}") if encodes else (lambda text: parse_id(text, letter))
+        return (lambda number: f"{letter}{number}") if encoding else (lambda text: parse_id(text, letter))
     if origin in (Union, UnionType):
         args = tuple(arg for arg in args if arg is not NoneType)
         if len(args) > 1:
-            return _oneof_converter(args, field, encodes=encodes)
-        return _converter(args[0], field, encodes=encodes)
+            return _oneof_converter(args, field, encoding=encoding)
+        return _converter(args[0], field, encoding=encoding)
     if origin is tuple and get_origin(args[0]) is tuple:  # tuple[tuple[str, X], ...]
-        convert = _map_converter(get_args(args[0])[1], field, encodes=encodes)
-        if convert is dict and not encodes:  # `dict` would call the protobuf map's slow `keys` method
+        convert = _map_converter(get_args(args[0])[1], field, encoding=encoding)
+        if convert is dict and not encoding:  # `dict` would call the protobuf map's slow `keys` method
             return lambda items: tuple([(name, items[name]) for name in sorted(items)])
-        return convert if encodes else lambda items: tuple(sorted(convert(items).items()))
+        return convert if encoding else lambda items: tuple(sorted(convert(items).items()))
     if origin is tuple:
-        element = _converter(args[0], field, encodes=encodes)
+        element = _converter(args[0], field, encoding=encoding)
         if element is None:
-            return None if encodes else tuple
+            return None if encoding else tuple
         return (
             (lambda values: [element(value) for value in values])
-            if encodes
+            if encoding
             else (lambda items: tuple([element(value) for value in items]))
         )
     if origin is not None:  # Mapping[str, X]
-        return _map_converter(args[1], field, encodes=encodes)
-    if issubclass(kind, Struct) or is_dataclass(kind):
-        return _get_mapper(kind, _message_class(field)).function("message" if encodes else "record")
-    return _enum_converter(kind, field, encodes=encodes) if issubclass(kind, Enum) else None
+        return _map_converter(args[1], field, encoding=encoding)
+    if issubclass(type_, Struct) or is_dataclass(type_):
+        return _get_mapper(type_, _message_class(field)).get_converter("message" if encoding else "record")
+    return _enum_converter(type_, field, encoding=encoding) if issubclass(type_, Enum) else None
 
 
 def _get_mapper(record: type[Any], message: type[Message]) -> ProtoMapper[Any, Any]:
@@ -283,9 +283,9 @@ def _message_class(field: Any) -> type[Message]:
     return GetMessageClass(field.message_type)
 
 
-def _map_converter(kind: Any, field: Any, *, encodes: bool) -> Convert:
-    """Return a converter between a protobuf map and a dict or key-value pairs. ``kind`` is the value type."""
-    convert = _converter(kind, field.message_type.fields_by_name["value"], encodes=encodes)
+def _map_converter(type_: Any, field: Any, *, encoding: bool) -> Converter:
+    """Return a converter between a protobuf map and a dict or key-value pairs. ``type_`` is the value type."""
+    convert = _converter(type_, field.message_type.fields_by_name["value"], encoding=encoding)
     return (
         dict if convert is None else lambda items: {name: convert(item) for name, item in dict(items).items()}
     )
@@ -304,38 +304,38 @@ class _EnumLookup(dict[Any, Any]):
         raise UnknownFormat(f"this version does not know the {self._enum.__name__} {key!r}")
 
 
-def _enum_converter(enum: type[Enum], field: Any, *, encodes: bool) -> Convert:
+def _enum_converter(enum: type[Enum], field: Any, *, encoding: bool) -> Converter:
     if field.enum_type is None:
-        if encodes:
+        if encoding:
             return lambda member: member.name.lower()
         return _EnumLookup(enum, {member.name.lower(): member for member in enum}).__getitem__
     # Protobuf enum values are prefixed with the enum name, as in TASK_STATE_PENDING.
     prefix = "".join(f"_{char}" if char.isupper() else char for char in field.enum_type.name)[1:].upper()
     numbers = {name: value.number for name, value in field.enum_type.values_by_name.items()}
-    known = {
+    members = {
         numbers[f"{prefix}_{member.name}"]: member for member in enum if f"{prefix}_{member.name}" in numbers
     }
-    unmapped = set(numbers.values()) - set(known) - {0}
+    unmapped = set(numbers.values()) - set(members) - {0}
     if unmapped:
         raise TypeError(f"{enum.__name__} lacks {sorted(unmapped)} of {field.enum_type.name}")
     return (
-        {member: number for number, member in known.items()}.__getitem__
-        if encodes
-        else _EnumLookup(enum, known).__getitem__
+        {member: number for number, member in members.items()}.__getitem__
+        if encoding
+        else _EnumLookup(enum, members).__getitem__
     )
 
 
-def _oneof_converter(args: tuple[Any, ...], field: Any, *, encodes: bool) -> Convert:
+def _oneof_converter(args: tuple[Any, ...], field: Any, *, encoding: bool) -> Converter:
     """Return a converter between a union type and a message with a matching oneof."""
     message = _message_class(field)
     (oneof,) = message.DESCRIPTOR.oneofs
-    encoders: dict[type, tuple[str, Convert | None]] = {}
-    decoders: dict[str, Convert | None] = {}
+    encoders: dict[type, tuple[str, Converter | None]] = {}
+    decoders: dict[str, Converter | None] = {}
     for arg in args:
-        path = next(arm for arm in oneof.fields if (arm.message_type is not None) == issubclass(arg, Struct))
-        convert = _converter(arg, path, encodes=encodes)
-        encoders[arg] = path.name, convert
-        decoders[path.name] = convert
+        case = next(arm for arm in oneof.fields if (arm.message_type is not None) == issubclass(arg, Struct))
+        convert = _converter(arg, case, encoding=encoding)
+        encoders[arg] = case.name, convert
+        decoders[case.name] = convert
 
     def to_message(value: Any) -> Message:
         name, encode = encoders[type(value)]
@@ -348,7 +348,7 @@ def _oneof_converter(args: tuple[Any, ...], field: Any, *, encodes: bool) -> Con
             None if name is None else getattr(value, name) if decode is None else decode(getattr(value, name))
         )
 
-    return to_message if encodes else from_message
+    return to_message if encoding else from_message
 
 
 def parse_id(text: str, letter: str) -> int:

@@ -40,15 +40,15 @@ class StatusTracker:
 
     def __init__(self, call: grpc.aio.Call) -> None:
         self._call = call
-        self._first: AioRpcError | None = None
+        self._first_status: AioRpcError | None = None
         call.add_done_callback(self._record_first)
 
     async def status(self) -> AioRpcError:
         """Wait for the RPC to complete and return its status, which may be OK."""
         for delay_s in STATUS_POLL_DELAYS_S:
             await asyncio.sleep(delay_s)
-            last = await self._read_status()
-            for status in (self._first, last):
+            latest = await self._read_status()
+            for status in (self._first_status, latest):
                 if status is not None and status.details() != WRITE_FAILED:
                     return status
         none = grpc.aio.Metadata()
@@ -60,7 +60,7 @@ class StatusTracker:
             # The RPC is done, so the coroutine completes without suspending and StopIteration carries its result.
             coroutine.send(None)
         except StopIteration as stop:
-            self._first = self._first or stop.value
+            self._first_status = self._first_status or stop.value
         finally:
             coroutine.close()
 

@@ -43,7 +43,7 @@ MUTANTS = (
         "a sender is refused only for a start that was known when it connected",
         Edit(
             CONSENSUS,
-            "if _is_missing_start(header, known):",
+            "if _is_missing_start(header, known_start):",
             "if _is_missing_start(header, self._starts.latest(sender.store_id)):",
         ),
         PEER_TESTS,

@@ -147,7 +147,7 @@ class WireCalls:
             raise PeerUnreachable(f"store {leader} is out of reach")
         return await member.node.read_index(timeout=timeout_s, reader=self._asker)
 
-    async def exchange(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
+    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
         if member not in self._wire.comparisons:
             raise PeerUnreachable(f"store {member} is out of reach")
         return self._wire.comparisons[member].receive(self._asker, own)

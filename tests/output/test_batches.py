@@ -38,7 +38,7 @@ async def copy(outbox: Outbox, copies: ReplicaStore) -> list[OutputBatch]:
     batches = []
     for batch in outbox.batches(outbox.watermark_ns(OTHER) or 0):
         await copies.store(batch.read())
-        outbox.confirm(OTHER, batch)
+        outbox.advance(OTHER, batch)
         batches.append(batch)
     return batches
 
@@ -184,7 +184,7 @@ async def test_output_that_is_handed_over_never_pushes_out_other_output(
         (1, True, {2, 8}),
         (9, False, {8, 9}),
     ):
-        before_ns = logs.latest_ended_ns
+        before_ns = logs.last_finished_ns
         write(logs, task_id, b"line\n" * (BATCH_BYTES // 4))
         for batch in Outbox(logs).batches(before_ns):
             await copies.store(batch.read(), is_handed_over=is_handed_over)

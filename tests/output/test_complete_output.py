@@ -188,7 +188,7 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
     output.write("stdout", 100 * LINE)
     assert disk.must_wait(output) is False
     output.end()
-    assert store.latest_ended_ns == 0, "other nodes get no copy of an output that is still needed"
+    assert store.last_finished_ns == 0, "other nodes get no copy of an output that is still needed"
     other = store.begin(2, 1)
     other.write("stdout", LINE)
     other.end()
@@ -197,7 +197,7 @@ async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -
         assert one.open(1, 1).ended
     confirm(one, 10_000)
     assert disk.used_bytes <= LIMIT
-    assert one.latest_ended_ns > 0
+    assert one.last_finished_ns > 0
 
 
 async def test_the_end_of_an_attempt_frees_its_slot_although_the_client_has_not_read(disk: Disk) -> None:
@@ -226,7 +226,7 @@ async def test_unread_output_of_ended_attempts_is_limited(
         assert kept == {1: True, 2: False, 3: False, 4: True, 5: True, 6: True, 7: True}
         monkeypatch.setattr(logs_module, "MAX_UNREAD_OUTPUTS", 2)
         run(8, 100)
-        assert store.latest_ended_ns > 0
+        assert store.last_finished_ns > 0
         assert [bool(read(store.open(task_id, 1))[1]) for task_id in (6, 7, 8)] == [True, False, False]
 
 

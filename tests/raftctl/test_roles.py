@@ -100,7 +100,7 @@ def test_each_call_has_a_row() -> None:
 @pytest.mark.parametrize("role", permissions.AccessRole)
 def test_a_call_without_a_row_is_refused(role: permissions.AccessRole) -> None:
     with pytest.raises(Refused, match="no role may"):
-        permissions.check(role, "/raftd.v1.Admin/Forgotten")
+        permissions.check_role(role, "/raftd.v1.Admin/Forgotten")
 
 
 @pytest.mark.cluster(2)

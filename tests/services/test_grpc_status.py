@@ -14,7 +14,7 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # the stubs leave
 from raftd import __version__, errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_TEXT, status_code
+from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_CHARS, status_code
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
@@ -95,7 +95,7 @@ async def test_errors_with_text_that_headers_do_not_allow_can_be_sent(tmp_path: 
         assert failed.code() is Code.INVALID_ARGUMENT
         assert (failed.details() or "").startswith("naïve\nnaïve")
         assert trailing["raftd-try"].startswith("f?ge??zu")
-        assert len(trailing["raftd-try"]) == MAX_TEXT
+        assert len(trailing["raftd-try"]) == MAX_CHARS
 
 
 async def test_a_full_disk_during_a_snapshot_is_reported_as_disk_full(tmp_path: Path) -> None:

@@ -141,8 +141,8 @@ class OneNode:
             Outbox(self.own),
             lambda: [one.remote for one in members.all() if one.voter],
             caller,
-            check_s=0.01,
-            retry_s=0.01,
+            poll_interval_s=0.01,
+            retry_delay_s=0.01,
         )
 
     async def hand_over(self, *voters: str) -> int:
@@ -242,7 +242,7 @@ async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(
         output.write("stderr", text)
         output.end()
     net.catch_up = lambda: net.world.occupy(own_id, "n3")
-    await net.nodes["n3"].copier.finish()
+    await net.nodes["n3"].copier.flush()
     assert not net.nodes["n1"].has_copy(next_id)
     net.down.add("n3")
     assert await net.nodes["n1"].read(own_id) == b"own\n"
@@ -264,7 +264,7 @@ async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -
     task_id = net.run("n2", b"why\n")
     async with copying(net.nodes["n2"]):
         with no_free_descriptor():
-            await net.nodes["n2"].copier.finish()
+            await net.nodes["n2"].copier.flush()
         assert not net.calls.total()
         await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
 
@@ -276,7 +276,7 @@ async def test_a_node_that_does_not_answer_is_left_out(
     monkeypatch.setattr(logs_module, "FIRST_RESPONSE_S", 0.01)
     net = Net(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
-    await net.nodes["n2"].copier.finish()
+    await net.nodes["n2"].copier.flush()
     net.frozen.add("n2")
     assert await net.nodes["n1"].read(task_id) == b"why\n"
     net.world.lose("n2")
@@ -313,7 +313,7 @@ async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp
     net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
     leaving, voters = net.nodes["n2"], ("n5", "n4", "n3")
     copied, own = net.run("n1", b"copied\n"), net.run("n2", b"own\n")
-    await net.nodes["n1"].copier.finish()
+    await net.nodes["n1"].copier.flush()
     net.remove("n1")
     assert await leaving.hand_over(*voters) == 2
     net.catch_up = lambda: net.world.do(SetDeparting("n2", True))

@@ -36,9 +36,9 @@ class Writes:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.waiting = 0
         self.done: list[Any] = []
-        write = stream_limits.CountedStream.write
+        write = stream_limits.MeteredStream.write
 
-        async def seen(stream: stream_limits.CountedStream, message: Any) -> None:
+        async def seen(stream: stream_limits.MeteredStream, message: Any) -> None:
             is_large = message.ByteSize() >= LARGE
             self.waiting += is_large
             try:
@@ -47,7 +47,7 @@ class Writes:
                 self.waiting -= is_large
             self.done += [message] * is_large
 
-        monkeypatch.setattr(stream_limits.CountedStream, "write", seen)
+        monkeypatch.setattr(stream_limits.MeteredStream, "write", seen)
 
 
 @pytest.fixture

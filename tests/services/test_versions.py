@@ -11,7 +11,7 @@ import pytest
 from raftd import __version__
 from raftd.errors import UnknownFormat
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
-from raftd.rpc.grpc_status import check_fields
+from raftd.rpc.grpc_status import check_unknown_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
 from tests.services.hosts import channel_to, failure_of, make_host, serving
 
@@ -51,8 +51,8 @@ async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> 
 def test_a_new_option_in_a_part_of_a_request_is_found() -> None:
     part = Submission.FromString(Submission(request_id="a").SerializeToString() + LATER_FIELD)
     request = SubmitRequest(submissions=[part])
-    check_fields(request, __version__)
-    check_fields(request, "")
+    check_unknown_fields(request, __version__)
+    check_unknown_fields(request, "")
     with pytest.raises(UnknownFormat):
-        check_fields(request, "12.3.4")
-    check_fields(SubmitRequest(submissions=[Submission(request_id="a")]), "12.3.4")
+        check_unknown_fields(request, "12.3.4")
+    check_unknown_fields(SubmitRequest(submissions=[Submission(request_id="a")]), "12.3.4")

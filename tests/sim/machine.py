@@ -208,7 +208,7 @@ class Calls:
         self._host.world.trace.count("follower read")
         return index
 
-    async def exchange(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
+    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
         async def ask(host: Host) -> StateDigest:
             return cast("SimulatedNode", host).comparison.receive(self._host.store_id, own)
 

@@ -297,7 +297,7 @@ class Sender:
             cluster_id=cluster,
             address=address,
             start=start,
-            own_starts={start, *earlier_starts},
+            start_history={start, *earlier_starts},
         )
         if encryption is not None:
             self.local = replace(self.local, tls=encryption)

@@ -418,7 +418,7 @@ async def test_a_probe_tells_a_connected_node_that_it_was_removed(tmp_path: Path
         sender.network.send([vote(1)])
         await eventually(lambda: peer.terms == [1], 10, "its message arrives")
         peer.stores.removed.add(1)
-        probing = asyncio.create_task(sender.network.probe_peers_while(lambda: True, every_s=0.01))
+        probing = asyncio.create_task(sender.network.probe_peers_while(lambda: True, interval_s=0.01))
         await eventually(lambda: sender.refusals, 10, "the refusal")
         probing.cancel()
         await asyncio.gather(probing, return_exceptions=True)
@@ -444,7 +444,7 @@ async def test_a_probe_tells_a_node_without_messages_that_it_is_refused(
 
     async with connected(sender, peer):
         await eventually(lambda: sender.refusals, 20, "the refusal of the first connection")
-        probing = asyncio.create_task(sender.network.probe_peers_while(is_lonely, every_s=0.01))
+        probing = asyncio.create_task(sender.network.probe_peers_while(is_lonely, interval_s=0.01))
         await eventually(lambda: len(looked) > 5, 20, "the loop checks the condition several times")
         assert len(sender.refusals) == 1, "the node was not asked again"
         condition = True

@@ -187,7 +187,7 @@ async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
 @pytest.mark.parametrize("at", [0, len(PIECES) - 1])
 @pytest.mark.steady_time
 async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
-    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
+    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
         detour = Detour()
         await ends.receiver.reach_by(detour)
         try:
@@ -205,7 +205,7 @@ async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp
 
 @pytest.mark.steady_time
 async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
-    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
+    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
 
         def hold(number: int) -> None:
             if number == len(PIECES):
@@ -309,7 +309,7 @@ async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay
             sent_bytes += 250_000
             yield bytes(250_000)
 
-    async with between(tmp_path, stall_s=1.0, finish_s=2.0) as ends:
+    async with between(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
         ends.receiver.on_chunk = lambda _: ends.receiver.intakes[0].may_continue.clear()
         sending = asyncio.ensure_future(ends.failure(announcing(1 << 40), endless()))
         await eventually(
@@ -431,11 +431,11 @@ async def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
 
 async def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
     async with between(tmp_path) as ends:
-        assert await ends.calls.exchange(2, StateDigest(7, "1", b"of n1"), 5.0) == StateDigest(
+        assert await ends.calls.exchange_digest(2, StateDigest(7, "1", b"of n1"), 5.0) == StateDigest(
             8, "1", b"of n2"
         )
         with pytest.raises(PeerUnreachable):
-            await ends.calls.exchange(3, StateDigest(), 5.0)
+            await ends.calls.exchange_digest(3, StateDigest(), 5.0)
         ends.sender.faults.change([("n1", "n2")], [], heal=False)
         with pytest.raises(PeerUnreachable):
-            await ends.calls.exchange(2, StateDigest(), 5.0)
+            await ends.calls.exchange_digest(2, StateDigest(), 5.0)

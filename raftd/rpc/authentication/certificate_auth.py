@@ -83,20 +83,20 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
                     raise self._partition_error(sender.name)
 
             try:
-                response = await self._authorizer(
+                response = await self._make_authorizer(
                     method, _authenticate(context, sender, self._local), on_behalf_of
                 ).run(handler, request, context, check_partition)
                 check_partition()
             except PeerUnreachable as error:
-                await abort_with(context, error, more=(_BROKEN,))
+                await abort_with(context, error, extra=(_BROKEN,))
             except RaftdError as error:
                 is_peer_rejected = isinstance(error, WrongIdentity | StoreRemoved)
-                await abort_with(context, error, more=(_PEER_REFUSED,) if is_peer_rejected else ())
+                await abort_with(context, error, extra=(_PEER_REFUSED,) if is_peer_rejected else ())
             return response
 
         return with_behaviour(handler, handle)
 
-    def _authorizer(self, method: str, node: Principal, on_behalf_of: str) -> Authorizer:
+    def _make_authorizer(self, method: str, node: Principal, on_behalf_of: str) -> Authorizer:
         """Return the authorizer for a peer's RPC. If it is forwarded, both the member and its caller must be valid."""
         # Only members are trusted to vouch for another principal.
         principal = node

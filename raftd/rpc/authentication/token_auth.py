@@ -26,7 +26,7 @@ from raftd.rpc.handlers import (
 )
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
-from raftd.rpc.stream_limits import CountedStream
+from raftd.rpc.stream_limits import MeteredStream
 from raftd.transport.channels import FROM_NAME, USER_KEY, LocalNode
 from raftd.transport.peer_client import FORWARDED_KEY
 
@@ -44,7 +44,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         self._local = local
         self._anonymous_limits = AnonymousLimits()
         self._verifier = verifier
-        self._unread: Counter[tuple[str, bool]] = Counter()
+        self._buffered: Counter[tuple[str, bool]] = Counter()
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -65,7 +65,7 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
         async def handle(request: Any, context: Context) -> Any:
             try:
                 if handler.response_streaming:
-                    context = cast("Context", CountedStream(context, method, principal, self._unread))
+                    context = cast("Context", MeteredStream(context, method, principal, self._buffered))
                 return await authorizer.run(handler, request, context)
             except RaftdError as error:
                 await abort_with(context, error)
@@ -103,9 +103,9 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
             # The cluster token carries no identity, so trust the name that the client reports.
             user = unquote(str(metadata.get(USER_KEY, "")))[:MAX_USER_CHARS]
             return Principal(AccessRole.OPERATOR, user, key=key)
-        if (attempt := AttemptId.read(token)) is not None:
+        if (attempt := AttemptId.parse(token)) is not None:
             return await self._verifier.authenticate_attempt(attempt, token.decode())
-        if (invitation := InvitationToken.read(token)) is not None:
+        if (invitation := InvitationToken.parse(token)) is not None:
             return self._verifier.authenticate_invitation(invitation)
         raise Unauthenticated(
             f"the call has {'a wrong token' if token else 'no token'}",
@@ -116,5 +116,5 @@ class ClientInterceptor(grpc.aio.ServerInterceptor):
 def _bearer_token(metadata: Mapping[str, str | bytes]) -> bytes:
     """Return the bearer token; empty if there is none."""
     value = metadata.get("authorization", b"")
-    text = value if isinstance(value, bytes) else value.encode()
-    return text.removeprefix(b"Bearer ") if text.startswith(b"Bearer ") else b""
+    header = value if isinstance(value, bytes) else value.encode()
+    return header.removeprefix(b"Bearer ") if header.startswith(b"Bearer ") else b""

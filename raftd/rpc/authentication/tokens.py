@@ -38,9 +38,9 @@ class InvitationToken:
         return f"invited-{role}-{name}-{secrets.token_hex(16)}"
 
     @staticmethod
-    def read(text: bytes) -> InvitationToken | None:
+    def parse(data: bytes) -> InvitationToken | None:
         """Parse an invitation token; return None if it is malformed."""
-        match = _INVITATION.fullmatch(text)
+        match = _INVITATION.fullmatch(data)
         if match is None:
             return None
         digest = hashlib.sha256(match[1]).digest()
@@ -55,7 +55,7 @@ class AttemptId:
     token: FencingToken
 
     @staticmethod
-    def read(text: bytes) -> AttemptId | None:
+    def parse(data: bytes) -> AttemptId | None:
         """Parse an attempt token, or return None. ``raftd.security.attempt_tokens`` verifies it."""
-        match = _ATTEMPT.fullmatch(text)
+        match = _ATTEMPT.fullmatch(data)
         return match and AttemptId(int(match[1]), FencingToken(int(match[2]), int(match[3])))

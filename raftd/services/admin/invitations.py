@@ -109,9 +109,9 @@ class InvitationMixin(MemberService):
         return state.admits(principal.invitation, node, self._member.cluster_clock.now_ms())
 
 
-def _check_token(worker: Principal, text: str) -> None:
-    """Raise unless ``text`` is the token of the worker's invitation, which need not still be valid."""
-    token = InvitationToken.read(text.encode())
+def _check_token(worker: Principal, raw_token: str) -> None:
+    """Raise unless ``raw_token`` is the token of the worker's invitation, which need not still be valid."""
+    token = InvitationToken.parse(raw_token.encode())
     if token is None or token.invitation != worker.invitation:
         raise Unauthenticated(
             f"{worker.node} needs the token of its invitation to get a certificate of the new signing key",

@@ -44,33 +44,33 @@ class KeyRotationMixin(MemberService):
         member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
         keyring.update()
-        keys, missing = member.state.keys, {}
+        keys, errors = member.state.keys, {}
         # Start over if a previous leader failed before sending its new key here. That key has signed nothing yet.
         if keys.new not in keyring.active.keys if keys.new else not request.certificates:
             await self._start_rotation(keys, context)
         elif keys.new:
-            missing = await self._distribute()
-            if not missing and request.certificates.encode() == keyring.active.certificate:
+            errors = await self._distribute()
+            if not errors and request.certificates.encode() == keyring.active.certificate:
                 await self._advance(keys, context)
         if member.state.keys != keys and member.state.keys.new:
-            missing = await self._distribute()
+            errors = await self._distribute()
         return pb.RenewKeyResponse(
-            missing=missing, certificates=keyring.active.certificate.decode(), ended=not member.state.keys.new
+            missing=errors, certificates=keyring.active.certificate.decode(), ended=not member.state.keys.new
         )
 
-    async def _advance(self, before: Keys, context: Context) -> None:
-        if (after := next_step(before, len(self._member.state.removed_stores))) is None:
-            await self._start_rotation(before, context)
+    async def _advance(self, old_keys: Keys, context: Context) -> None:
+        if (new_keys := next_step(old_keys, len(self._member.state.removed_stores))) is None:
+            await self._start_rotation(old_keys, context)
         else:
-            await self._execute(ChangeKeys(before, after, current_principal().user), context)
+            await self._execute(ChangeKeys(old_keys, new_keys, current_principal().user), context)
 
-    async def _start_rotation(self, before: Keys, context: Context) -> None:
+    async def _start_rotation(self, old_keys: Keys, context: Context) -> None:
         member, keyring = self._member, self._member.signing_keys
-        new = create_signer(member.local.cluster_id, keyring.active.certificate)
-        old_id, (new_id,) = next(iter(keyring.active.keys)), new.keys
-        after = Keys((old_id, new_id), new_id, len(member.state.removed_stores))
-        await self._execute(ChangeKeys(before, after, current_principal().user), context)
-        keyring.update(new)
+        signer = create_signer(member.local.cluster_id, keyring.active.certificate)
+        old_id, (new_id,) = next(iter(keyring.active.keys)), signer.keys
+        new_keys = Keys((old_id, new_id), new_id, len(member.state.removed_stores))
+        await self._execute(ChangeKeys(old_keys, new_keys, current_principal().user), context)
+        keyring.update(signer)
 
     async def _distribute(self) -> dict[str, str]:
         """Push the current step to all nodes. Return the failure reasons by node name."""
@@ -80,8 +80,8 @@ class KeyRotationMixin(MemberService):
             certificates=active.certificate, keys=b"" if keys.trusted[0] == keys.new else active.key
         )
         # Update the members first, because a worker may renew its certificate with any of them.
-        if missing := await self._push(member.members.remotes(), request, _MEMBER_HINT):
-            return missing
+        if errors := await self._push(member.members.remotes(), request, _MEMBER_HINT):
+            return errors
         workers = [
             RemoteNode(node.name, node.store_id, node.address)
             for node in member.state.nodes.values()
@@ -93,7 +93,7 @@ class KeyRotationMixin(MemberService):
     async def _push(
         self, nodes: Sequence[RemoteNode], request: pb.UpdateKeysRequest, default_hint: str
     ) -> dict[str, str]:
-        acked, missing = self._member.signing_keys.acked, {}
+        acked, errors = self._member.signing_keys.acked, {}
         pending = (node for node in nodes if node.store_id not in acked)
 
         async def push_pending() -> None:
@@ -106,10 +106,10 @@ class KeyRotationMixin(MemberService):
                 except RaftdError as error:
                     # Workers are untrusted: never relay their hints as commands for an operator to run.
                     hint = error.try_ if self._member.members.name_of(node.store_id) else ""
-                    missing[node.name] = f"{error.message} (try: {hint or default_hint.format(node.name)})"
+                    errors[node.name] = f"{error.message} (try: {hint or default_hint.format(node.name)})"
 
         await asyncio.gather(*(push_pending() for _ in range(MAX_CONCURRENT_UPDATES)))
-        return missing
+        return errors
 
     @rpc_handler
     async def UpdateKeys(self, request: pb.UpdateKeysRequest, context: Context) -> pb.UpdateKeysResponse:

@@ -24,9 +24,9 @@ class RaftInspectionMixin(MemberService):
         self, request: pb.WatchRaftRequest, context: Context
     ) -> AsyncIterator[pb.WatchRaftResponse]:
         """Stream the retained events and, with ``follow``, new ones as they occur."""
-        events, number = self._member.raft_events, 0
+        events, cursor = self._member.raft_events, 0
         while True:
-            batch = events.after(number)
+            batch = events.after(cursor)
             yield pb.WatchRaftResponse(
                 node=self._member.local.name,
                 started_at_ms=self._member.started_at_ms,
@@ -34,10 +34,10 @@ class RaftInspectionMixin(MemberService):
                 now_us=events.now_us(),
                 events=map(self._encode, batch),
             )
-            number = batch[-1].number if batch else number
+            cursor = batch[-1].number if batch else cursor
             if not request.follow:
                 return
-            while not events.after(number):
+            while not events.after(cursor):
                 await events.changed()
 
     def _encode(self, event: RaftEvent) -> pb.RaftEvent:

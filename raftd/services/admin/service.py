@@ -63,19 +63,19 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         leader = member.members.by_store_id(status.leader)
         info = pb.NodeInfoResponse(
             role=str(status.role),
-            membership=self._membership(),
+            membership=self._membership_state(),
             leader="" if leader is None else leader.name,
             leader_address="" if leader is None else leader.address,
             term=status.term,
-            voted_for=self._name(status.vote),
+            voted_for=self._display_name(status.vote),
             commit_index=status.commit,
             last_applied=status.applied,
             first_index=status.first_index,
             last_index=status.last_index,
-            peers=self._peers(status),
+            peers=self._encode_peers(status),
             snapshot_index=status.snapshot_index,
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
-            transfer_target=self._name(status.transfer_target),
+            transfer_target=self._display_name(status.transfer_target),
             disk_full=member.node.loop.disk_full,
             late_ms=member.node.lag_ms,
             fsync_ms=storage.fsync_last_ms,
@@ -97,7 +97,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             info = pb.NodeInfoResponse.FromString(response)
         return sanitize_info(node, self._member.local.cluster_id, info) if node.is_worker else info
 
-    def _membership(self) -> str:
+    def _membership_state(self) -> str:
         members, store_id = self._member.members, self._member.local.store_id
         if members.is_removed(store_id):
             return "removed"
@@ -106,10 +106,10 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             return "joining"
         return "leaving" if member.leaving else "voter" if member.voter else "learner"
 
-    def _peers(self, status: Status) -> list[pb.PeerProgress]:
+    def _encode_peers(self, status: Status) -> list[pb.PeerProgress]:
         return [
             pb.PeerProgress(
-                name=self._name(row.node),
+                name=self._display_name(row.node),
                 match_index=row.match_index,
                 next_index=row.next_index,
                 progress=row.state,
@@ -122,7 +122,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             if row.node != status.id
         ]
 
-    def _name(self, store_id: int) -> str:
+    def _display_name(self, store_id: int) -> str:
         """Return a member's name, or the hex id of any other store."""
         return self._member.members.name_of(store_id) or (hex_id(store_id) if store_id else "")
 
@@ -141,7 +141,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
                     voter=member.voter,
                     leaving=member.leaving,
                     promote=member.promote,
-                    replaces=self._name(member.replaces),
+                    replaces=self._display_name(member.replaces),
                 )
                 for member in self._member.members.all()
             ],
@@ -331,7 +331,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Stream a cluster backup; see admin.proto."""
         frame_size, now_s = AdaptiveFrameSize(), asyncio.get_running_loop().time
-        async with aclosing(self._backup(request)) as chunks, aclosing(_with_heartbeats(chunks)) as stream:
+        async with aclosing(self._export(request)) as chunks, aclosing(_with_heartbeats(chunks)) as stream:
             async for data in stream:
                 if not data:
                     yield pb.BackupResponse()
@@ -341,7 +341,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
                     yield pb.BackupResponse(data=frame)
                     frame_size.record(len(frame), now_s())
 
-    async def _backup(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
+    async def _export(self, request: pb.BackupRequest) -> AsyncGenerator[bytes, None]:
         try:
             # Record the event first, or a caller could avoid it by cancelling just before the last chunk.
             await self._record_backup(pb.RecordBackupRequest(node=self._member.local.name), local_context())

@@ -38,12 +38,12 @@ def create_identity(config: NodeConfig, signer: Signer, subject: CertificateSubj
     return key + _issue(config, signer, public_key(key), subject)
 
 
-def _issue(config: NodeConfig, signer: Signer, public: bytes, subject: CertificateSubject) -> bytes:
+def _issue(config: NodeConfig, signer: Signer, public_pem: bytes, subject: CertificateSubject) -> bytes:
     if config.certificate_s:
-        return issue(signer, public, subject, datetime.now(UTC), timedelta(seconds=config.certificate_s))
+        return issue(signer, public_pem, subject, datetime.now(UTC), timedelta(seconds=config.certificate_s))
     if config.one_machine:
-        return issue_non_expiring(signer, public, subject)
-    return issue(signer, public, subject, datetime.now(UTC))
+        return issue_non_expiring(signer, public_pem, subject)
+    return issue(signer, public_pem, subject, datetime.now(UTC))
 
 
 class SigningKeys:
@@ -69,11 +69,11 @@ class SigningKeys:
         member.applier.on_effects(self._on_applied)
         member.applier.on_restored(self._on_applied)
 
-    def sign_worker(self, public: bytes, invitation: str) -> bytes:
+    def sign_worker(self, public_pem: bytes, invitation: str) -> bytes:
         """Issue a worker certificate for a public key and an invitation id."""
-        store_id = derive_store_id(public)
+        store_id = derive_store_id(public_pem)
         subject = CertificateSubject(store_id, None, invitation, self._member.state.applied_index)
-        return _issue(self._member.config, self.active, public, subject)
+        return _issue(self._member.config, self.active, public_pem, subject)
 
     async def renew_identity(self) -> None:
         """Renew this member's certificate."""
@@ -110,13 +110,13 @@ class SigningKeys:
         self.active, self.acked = keys, {local.store_id}
 
     def _persist(self, keys: Signer) -> None:
-        ours, path = self._join_info, self._member.config.join_file
+        loaded, path = self._join_info, self._member.config.join_file
         content = join_file.read(path)
-        if (content.cluster_id, content.role, content.name) != (ours.cluster_id, ours.role, ours.name):
+        if (content.cluster_id, content.role, content.name) != (loaded.cluster_id, loaded.role, loaded.name):
             raise ConfigError(
                 f"cannot write the new signing key to {path}: it now belongs to {content.role} {content.name} of "
-                f"cluster {content.cluster} ({content.cluster_id}), not to {ours.name} of {ours.cluster_id}",
-                try_=f"put the right file back. If it is lost: raftctl node replace {ours.name}",
+                f"cluster {content.cluster} ({content.cluster_id}), not to {loaded.name} of {loaded.cluster_id}",
+                try_=f"put the right file back. If it is lost: raftctl node replace {loaded.name}",
             )
         # Write the new token only once the new key signs; by then, all members accept it.
         token = self._member.local.tokens.get(key_id(pem_blocks(keys.certificate)[0]), keys.token)

@@ -62,8 +62,8 @@ class _BatchBuilder:
         started_ms, ended_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.ended_at_ms
         if not started_ms:
             return
-        date_ms, strings = self._dates.date_ms, self._strings
-        ended_at_ms = date_ms(ended_ms)
+        to_wall_ms, strings = self._dates.date_ms, self._strings
+        ended_at_ms = to_wall_ms(ended_ms)
         self._rows.append(
             (
                 task.id,
@@ -71,7 +71,7 @@ class _BatchBuilder:
                 strings.setdefault(attempt.node, len(strings)),
                 attempt.slot,
                 # Derive the start from the end, so that clock skew between leaders cannot distort the duration.
-                ended_at_ms - (ended_ms - started_ms) if ended_ms else date_ms(started_ms),
+                ended_at_ms - (ended_ms - started_ms) if ended_ms else to_wall_ms(started_ms),
                 ended_at_ms,
                 attempt.outcome or 0,
                 task.job_id or 0,

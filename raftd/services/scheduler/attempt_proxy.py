@@ -21,7 +21,7 @@ from raftd.wire.proto_mapper import parse_id
 
 SERVICE = "/raftd.v1.Scheduler/"
 
-_FANOUT_S = 0.5
+_TIMEOUT_S = 0.5
 """Per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""
 
 
@@ -35,7 +35,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:
         """Send a signal to a running task's process."""
-        await ownership.check(self._member, request.task_id, context)
+        await ownership.authorize(self._member, request.task_id, context)
         if not was_forwarded(context):
             task_id = parse_id(request.task_id, "t")
             await self._member.forwarder.read_barrier(context)
@@ -57,13 +57,13 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         self, request: pb.ConfirmOutputRequest, context: Context
     ) -> pb.ConfirmOutputResponse:
         """Acknowledge consumed output, or release the output if the client has stopped reading."""
-        await ownership.check(self._member, request.task_id, context)
-        if not was_forwarded(context) and (node := self._log_node(request)) != self._member.local.name:
+        await ownership.authorize(self._member, request.task_id, context)
+        if not was_forwarded(context) and (node := self._output_node(request)) != self._member.local.name:
             await self._proxy(node, "ConfirmOutput", request, context)
             return pb.ConfirmOutputResponse()
         return await super().ConfirmOutput(request, context)
 
-    def _log_node(self, request: pb.ConfirmOutputRequest) -> str:
+    def _output_node(self, request: pb.ConfirmOutputRequest) -> str:
         task = self._member.state.tasks.get(parse_id(request.task_id, "t"))
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:
@@ -79,11 +79,11 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         request.program = ownership.scope_id(request.program)
         has_more = [self._executor.end_interpreters(request.program)]
         if not was_forwarded(context):
-            up = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
+            live = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
                 member.local.name
             }
             has_more += await asyncio.gather(
-                *(self._end_remote(node, request) for node in member.members.all_nodes() if node.name in up)
+                *(self._end_remote(node, request) for node in member.members.all_nodes() if node.name in live)
             )
         return pb.EndInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
 
@@ -95,7 +95,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
                 rpc = self._member.peer_client.unary(
                     node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS
                 )
-                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(rpc, _FANOUT_S)).has_more
+                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(rpc, _TIMEOUT_S)).has_more
         except (RaftdError, RpcFailed):
             return False  # the node is down; its interpreters exit when its lease expires
         except TimeoutError:

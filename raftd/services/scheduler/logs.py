@@ -88,8 +88,8 @@ class LogsHandler(MemberService):
                 filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
             )
         except OSError as error:
-            kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
-            raise kind(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
+            cls = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
+            raise cls(f"{self._member.local.name} cannot store copies of output: {error.strerror}") from None
         response = pb.StoreLogsResponse()
         if request.is_handed_over:
             for task_id, number in filter(self._is_missing, attempts):
@@ -108,7 +108,7 @@ class LogsHandler(MemberService):
         return {
             key
             for key in filter(self._is_missing, attempts)
-            if (attempt := self._attempt(*key))
+            if (attempt := self._get_attempt(*key))
             and (attempt.outcome is not None or attempt.node == member.name)
         }
 
@@ -121,10 +121,10 @@ class LogsHandler(MemberService):
 
     async def _filter_by_sender(self, attempts: set[AttemptKey], sender: NodeId) -> set[AttemptKey]:
         """Select the attempts that the sender ran. Raises ``Refused`` if one ran on a different node."""
-        if any(self._attempt(*key) is None for key in attempts):
+        if any(self._get_attempt(*key) is None for key in attempts):
             await self._member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
         for task_id, number in sorted(attempts):
-            attempt = self._attempt(task_id, number)
+            attempt = self._get_attempt(task_id, number)
             node = None if attempt is None else self._member.members.node(attempt.node)
             if node is None:
                 attempts.remove((task_id, number))
@@ -148,8 +148,8 @@ class LogsHandler(MemberService):
         """
         task_id = parse_id(request.task_id, "t")
         if request.consume:  # a consumer can block the task
-            permissions.check(current_principal().role, "Scheduler/ConfirmOutput")
-        await ownership.check(self._member, request.task_id, context)
+            permissions.check_role(current_principal().role, "Scheduler/ConfirmOutput")
+        await ownership.authorize(self._member, request.task_id, context)
         # Restricted callers cannot skip the lookup: output can outlive the task record that identifies its owner.
         if request.local_only and not ownership.is_restricted():
             output = self._open(task_id, request.attempt)
@@ -162,7 +162,7 @@ class LogsHandler(MemberService):
         while True:
             try:
                 async for response in self._read_chunks(task_id, attempt, request, context):
-                    latest = self._attempt(task_id, 0)
+                    latest = self._get_attempt(task_id, 0)
                     response.superseded = latest is not None and latest.number > attempt.number
                     yield response
                     del response  # see ``raftd.rpc.stream_limits``
@@ -174,11 +174,11 @@ class LogsHandler(MemberService):
             await asyncio.sleep(backoff.next_delay())
             attempt = await self._require_attempt(task_id, attempt.number, context)
 
-    def _open(self, task_id: int, number: int) -> OutputReader:
+    def _open(self, task_id: int, attempt: int) -> OutputReader:
         """Open a local attempt's output, or the local replica. Raises ``LogsGone``."""
         with suppress(LogsGone):
-            return self._member.executor.logs.open(task_id, number)
-        return self._member.output_replicas.open(task_id, number)
+            return self._member.executor.logs.open(task_id, attempt)
+        return self._member.output_replicas.open(task_id, attempt)
 
     async def _read_chunks(
         self, task_id: int, attempt: Attempt, request: pb.LogsRequest, context: Context
@@ -229,7 +229,7 @@ class LogsHandler(MemberService):
                         f"{node.name} was removed while it ran attempt {attempt.number} of {task_name(task_id)}",
                         try_=f"raftctl task info {task_name(task_id)}",
                     ) from None
-        raise _not_found(task_id, attempt, unreachable)
+        raise _not_found_error(task_id, attempt, unreachable)
 
     def _candidates(self, attempt: Attempt) -> list[MemberView]:
         """Return the peers that may have an attempt's output, in order of preference.
@@ -241,12 +241,12 @@ class LogsHandler(MemberService):
         if origin is not None:
             nodes[origin.name] = origin
         nodes.pop(self._member.local.name, None)
-        known = self._member.state.nodes
+        table = self._member.state.nodes
 
-        def order(node: MemberView) -> tuple[bool, bool]:
-            return node.name in known and known[node.name].health is not Health.UP, node.name != attempt.node
+        def rank(node: MemberView) -> tuple[bool, bool]:
+            return node.name in table and table[node.name].health is not Health.UP, node.name != attempt.node
 
-        return sorted(nodes.values(), key=order)
+        return sorted(nodes.values(), key=rank)
 
     async def _read_remote(
         self, node: MemberView, query: pb.LogsRequest, context: Context, timeout_s: float | None
@@ -279,31 +279,31 @@ class LogsHandler(MemberService):
                         data = await anext(stream, None)
         except TimeoutError:
             raise PeerUnreachable(f"{node.name} does not answer") from None
-        except RpcFailed as failed:
-            if failed.code is grpc.StatusCode.UNAVAILABLE:
-                raise PeerUnreachable(failed.details) from None
-            error = failed.error()
+        except RpcFailed as failure:
+            if failure.code is grpc.StatusCode.UNAVAILABLE:
+                raise PeerUnreachable(failure.details) from None
+            error = failure.error()
             if isinstance(error, LogsGone):
                 raise error from None
             raise
 
-    async def _require_attempt(self, task_id: int, number: int, context: Context) -> Attempt:
+    async def _require_attempt(self, task_id: int, attempt_number: int, context: Context) -> Attempt:
         """Look up an attempt (0 = the latest). On a miss, retry after a read barrier."""
-        attempt = self._attempt(task_id, number)
+        attempt = self._get_attempt(task_id, attempt_number)
         if attempt is None:
             await self._member.node.read_barrier(timeout=min(remaining_s(context), LOOKUP_TIMEOUT_S))
-            attempt = self._attempt(task_id, number)
+            attempt = self._get_attempt(task_id, attempt_number)
         if attempt is not None:
             return attempt
         if self._member.state.tasks.get(task_id) is None:
             raise TaskNotFound(f"task {task_name(task_id)} does not exist", try_="raftctl task list")
-        raise LogsGone(f"{task_name(task_id)} has no attempt {number or 'yet'}")
+        raise LogsGone(f"{task_name(task_id)} has no attempt {attempt_number or 'yet'}")
 
-    def _attempt(self, task_id: int, number: int) -> Attempt | None:
+    def _get_attempt(self, task_id: int, attempt_number: int) -> Attempt | None:
         task = self._member.state.tasks.get(task_id)
         if task is None:
             return None
-        matches = [attempt for attempt in task.attempts if number in (0, attempt.number)]
+        matches = [attempt for attempt in task.attempts if attempt_number in (0, attempt.number)]
         return matches[-1] if matches else None
 
 
@@ -316,7 +316,7 @@ def _parse_chunk(data: bytes, attempt: int) -> pb.LogsResponse:
     return chunk
 
 
-def _not_found(task_id: int, attempt: Attempt, unreachable: Sequence[str]) -> RaftdError:
+def _not_found_error(task_id: int, attempt: Attempt, unreachable: Sequence[str]) -> RaftdError:
     """Build the error for missing output. ``unreachable`` names the nodes that did not respond."""
     task = task_name(task_id)
     output = f"the output of attempt {attempt.number} of {task}"

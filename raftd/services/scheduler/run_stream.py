@@ -20,7 +20,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import (
     Context,
     caller_version,
-    check_fields,
+    check_unknown_fields,
     local_context,
     to_rejection,
 )
@@ -113,7 +113,7 @@ class RunStream:
         self._pending.update(request_ids)
         self._notifier.add(request_ids, self)
 
-    def send_numbered(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
+    def send_response(self, number: int, replies: Iterable[pb.SubmitReply]) -> None:
         """Queue the response to a request with a client-chosen correlation number."""
         self._responses.append(pb.SubmitResponse(number=number, replies=replies))
         self._has_output.set()
@@ -285,7 +285,7 @@ class RunHandler:
     async def _read(self, stream: RunStream, requests: AsyncIterator[pb.RunRequest], version: str) -> None:
         # gRPC delivers at most one request per stream and loop iteration, so a flood cannot starve Raft messages.
         async for request in requests:
-            check_fields(request, version)
+            check_unknown_fields(request, version)
             self._dispatch(stream, request)
             await stream.wait_for_capacity()
         stream.close()
@@ -348,13 +348,13 @@ class RunHandler:
         for stream, request in requests:
             batch = list(islice(replies, len(request.submit.submissions)))
             if request.number:
-                stream.send_numbered(request.number, batch)
+                stream.send_response(request.number, batch)
                 continue
             stream.send_replies(batch)
             # Duplicates may have finished before this stream subscribed.
-            known = {reply.accepted.task_id: reply.request_id for reply in batch if reply.accepted.duplicate}
-            if known:
-                stream.spawn(self._resume_tasks(stream, known))
+            dupes = {reply.accepted.task_id: reply.request_id for reply in batch if reply.accepted.duplicate}
+            if dupes:
+                stream.spawn(self._resume_tasks(stream, dupes))
 
     async def _submit_merged(self, requests: Sequence[Request]) -> Sequence[pb.SubmitReply]:
         """Merge and submit the requests. Return one reply per submission, in order."""
@@ -368,9 +368,9 @@ class RunHandler:
                 # Retry individually, so that one invalid request does not fail other clients' tasks.
                 results = await asyncio.gather(*(self._submit_merged([item]) for item in requests))
                 return [reply for replies in results for reply in replies]
-            refusal = encode_rejection(to_rejection(error))
+            rejection = encode_rejection(to_rejection(error))
             submissions = [item for _, request in requests for item in request.submit.submissions]
-            return [pb.SubmitReply(request_id=item.request_id, refusal=refusal) for item in submissions]
+            return [pb.SubmitReply(request_id=item.request_id, refusal=rejection) for item in submissions]
 
     async def _resume_tasks(self, stream: RunStream, accepted: Mapping[str, str]) -> None:
         """Wait for previously accepted tasks, which may already have finished.
@@ -378,17 +378,17 @@ class RunHandler:
         Args:
             accepted: maps each task id to its request id, or to "".
         """
-        numbers = {parse_id(task_id, "t"): request_id for task_id, request_id in accepted.items()}
+        request_ids = {parse_id(raw_id, "t"): request_id for raw_id, request_id in accepted.items()}
 
         await self._member.forwarder.read_barrier(local_context())
-        for number, request_id in numbers.items():
-            task = self._member.state.tasks.get(number)
+        for numeric_id, request_id in request_ids.items():
+            task = self._member.state.tasks.get(numeric_id)
             if task is None:
-                stream.report_missing(f"t{number}", request_id)
+                stream.report_missing(f"t{numeric_id}", request_id)
             elif ownership.is_hidden(task.spec):  # subscribing would displace the owner's stream
-                await ownership.check(self._member, f"t{number}", local_context())
+                await ownership.authorize(self._member, f"t{numeric_id}", local_context())
             elif task.job_id is not None:
-                raise InvalidRequest(f"t{number} belongs to a job", try_="watch the job")
+                raise InvalidRequest(f"t{numeric_id} belongs to a job", try_="watch the job")
             else:
                 stream.resume(task)
 

@@ -113,8 +113,8 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
                 "only an operator may delete records by their age, because this includes those of other owners",
                 try_="raftctl task purge ID. To list your own: raftctl task list --mine",
             )
-        for name in request.ids:
-            await ownership.check(self._member, name, context)
+        for target in request.ids:
+            await ownership.authorize(self._member, target, context)
         (reply,) = await self._member.node.propose(
             (command,), timeout=remaining_s(context), size_bytes=request.ByteSize() + 64
         )
@@ -126,31 +126,31 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     @on_leader()
     async def Cancel(self, request: pb.CancelRequest, context: Context) -> pb.CancelResponse:
         """Cancel tasks and jobs; see scheduler.proto."""
-        by = current_principal().user
-        batch = {name: commands.Cancel(*ids, by=by) for name, ids in _parse_ids(request.ids).items()}
+        user = current_principal().user
+        batch = {id_: commands.Cancel(*ids, by=user) for id_, ids in _parse_ids(request.ids).items()}
         # Otherwise one entry could free a slot or resolve a dependency, starting a task that a later entry cancels.
         with self._member.leadership.pause_placement():
             replies = await self._propose_each(batch, context)
-        return pb.CancelResponse(replies=[replies[name] for name in request.ids])
+        return pb.CancelResponse(replies=[replies[id_] for id_ in request.ids])
 
     @rpc_handler
     @on_leader()
     async def SetPriority(self, request: pb.SetPriorityRequest, context: Context) -> pb.SetPriorityResponse:
         """Change the priority of tasks and jobs; see scheduler.proto."""
         targets = _parse_ids(request.ids)
-        batch = {name: commands.SetPriority(request.priority, *ids) for name, ids in targets.items()}
+        batch = {id_: commands.SetPriority(request.priority, *ids) for id_, ids in targets.items()}
         replies = await self._propose_each(batch, context)
-        return pb.SetPriorityResponse(replies=[replies[name] for name in request.ids])
+        return pb.SetPriorityResponse(replies=[replies[id_] for id_ in request.ids])
 
     @rpc_handler
     @on_leader()
     async def SetPaused(self, request: pb.SetPausedRequest, context: Context) -> pb.SetPausedResponse:
         """Pause or resume tasks and jobs; see scheduler.proto."""
-        by, targets = current_principal().user, _parse_ids(request.ids)
-        batch = {name: commands.SetPaused(request.paused, *ids, by=by) for name, ids in targets.items()}
+        user, targets = current_principal().user, _parse_ids(request.ids)
+        batch = {id_: commands.SetPaused(request.paused, *ids, by=user) for id_, ids in targets.items()}
         with self._member.leadership.pause_placement():
             replies = await self._propose_each(batch, context)
-        return pb.SetPausedResponse(replies=[replies[name] for name in request.ids])
+        return pb.SetPausedResponse(replies=[replies[id_] for id_ in request.ids])
 
     @rpc_handler
     @on_leader(idempotent=True)
@@ -174,21 +174,23 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """
         if ownership.is_restricted():
             await self._member.forwarder.read_barrier(context)
-        denied = {name: denial for name in batch if (denial := ownership.validate(self._member.state, name))}
-        jobs = [[name] for name in batch if name not in denied and name.startswith("j")]
-        tasks = [name for name in batch if name not in denied and not name.startswith("j")]
+        denied = {
+            id_: denial for id_ in batch if (denial := ownership.validate_access(self._member.state, id_))
+        }
+        jobs = [[id_] for id_ in batch if id_ not in denied and id_.startswith("j")]
+        tasks = [id_ for id_ in batch if id_ not in denied and not id_.startswith("j")]
         results: dict[str, pb.Affected] = {}
-        for names in filter(None, (tasks, *jobs)):
+        for ids in filter(None, (tasks, *jobs)):
             try:
                 replies = await self._member.node.propose(
-                    [batch[name] for name in names], timeout=remaining_s(context), size_bytes=64 * len(names)
+                    [batch[id_] for id_ in ids], timeout=remaining_s(context), size_bytes=64 * len(ids)
                 )
             except RaftdError as error:
                 if not results:
                     raise
                 raise OutcomeUnknown(f"only {', '.join(results)} changed: {error.message}") from None
-            results.update((name, _affected(name, reply)) for name, reply in zip(names, replies, strict=True))
-        return results | {name: _affected(name, denial) for name, denial in denied.items()}
+            results.update((id_, _to_result(id_, reply)) for id_, reply in zip(ids, replies, strict=True))
+        return results | {id_: _to_result(id_, denial) for id_, denial in denied.items()}
 
     # --- reads --------------------------------------------------------------------------------------------------
 
@@ -196,7 +198,9 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     async def WhoAmI(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
         """Return the caller's role and the owner assigned to its submissions."""
         caller = current_principal()
-        return pb.WhoAmIResponse(role=caller.role, owner=caller.owner if caller.has_name else caller.user)
+        return pb.WhoAmIResponse(
+            role=caller.role, owner=caller.owner if caller.has_verified_owner else caller.user
+        )
 
     @rpc_handler
     async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
@@ -204,7 +208,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         task_id = parse_id(request.task_id, "t")
         await self._read_barrier(request.options, context)
         return pb.GetResponse(
-            task=encode_task(self._task(task_id), self._member.state.dates),
+            task=encode_task(self._require_task(task_id), self._member.state.dates),
             read=self._view.read_info(request.options.stale),
         )
 
@@ -239,11 +243,11 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     async def ListJobs(self, request: pb.ListJobsRequest, context: Context) -> pb.ListJobsResponse:
         """Return a page of jobs in id order."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
-        after = parse_id(request.page_token, "j") if request.page_token else 0
+        cursor = parse_id(request.page_token, "j") if request.page_token else 0
         await self._read_barrier(request.options, context)
         page = queries.job_page(
             self._member.state,
-            after=after,
+            after=cursor,
             limit=size,
             unfinished_only=request.unfinished,
             owner=request.owner,
@@ -259,14 +263,14 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:
         """Return a page of tasks in id order. The page may be shorter than requested."""
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
-        after = parse_id(request.page_token, "t") if request.page_token else 0
+        cursor = parse_id(request.page_token, "t") if request.page_token else 0
         job_id = parse_id(request.job_id, "j") if request.job_id else None
         states, search = decode_states(request.states), _parse_search(request)
         await self._read_barrier(request.options, context)
-        now_date_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
+        wall_time_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
         page = queries.task_page(
             self._member.state,
-            after=after,
+            after=cursor,
             limit=size,
             states=states,
             job_id=job_id,
@@ -274,7 +278,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
             name=request.name,
             owner=request.owner,
             without_runs=request.without_runs,
-            since_date_ms=now_date_ms - request.max_age_ms if request.HasField("max_age_ms") else 0,
+            since_date_ms=wall_time_ms - request.max_age_ms if request.HasField("max_age_ms") else 0,
             search=search,
             task_ids={parse_id(task_id, "t") for task_id in request.task_ids},
             newest_first=request.newest_first,
@@ -300,7 +304,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """Return the Executing and Free Nodes tables, all nodes, and the task counts."""
         if not request.options.stale:
             await self._member.node.read_barrier(timeout=remaining_s(context))
-        return self._view.response(request.options.stale, min(request.recent_count, MAX_RECENT))
+        return self._view.build_status(request.options.stale, min(request.recent_count, MAX_RECENT))
 
     @rpc_handler
     @on_leader(idempotent=True, unless=_is_stale)  # only the leader knows which executors are attached
@@ -309,7 +313,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         task_id = parse_id(request.task_id, "t")
         if not request.options.stale:
             await self._member.node.read_barrier(timeout=remaining_s(context))
-        return self._view.explanation(self._task(task_id), request.options.stale)
+        return self._view.explain_task(self._require_task(task_id), request.options.stale)
 
     @rpc_handler
     async def GetDemand(self, request: pb.GetDemandRequest, context: Context) -> pb.GetDemandResponse:
@@ -322,7 +326,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         if not options.stale:
             await self._member.forwarder.read_barrier(context)
 
-    def _task(self, task_id: int) -> Task:
+    def _require_task(self, task_id: int) -> Task:
         """Look up a task and redact it for the caller. Raises ``TaskNotFound``."""
         state = self._member.state
         task = state.tasks.get(task_id)
@@ -444,18 +448,17 @@ def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]
             try_="pass the id of a job instead of the ids of its tasks",
         )
     return {
-        name: (None, parse_id(name, "j")) if name.startswith("j") else (parse_id(name, "t"), None)
-        for name in ids
+        id_: (None, parse_id(id_, "j")) if id_.startswith("j") else (parse_id(id_, "t"), None) for id_ in ids
     }
 
 
-def _affected(name: str, reply: Reply) -> pb.Affected:
+def _to_result(target: str, reply: Reply) -> pb.Affected:
     if isinstance(reply, Rejection):
-        return pb.Affected(id=name, refusal=encode_rejection(reply))
+        return pb.Affected(id=target, refusal=encode_rejection(reply))
     if not isinstance(reply, Affected):
-        raise TypeError(f"unexpected reply to a command for {name}: {reply!r}")
+        raise TypeError(f"unexpected reply to a command for {target}: {reply!r}")
     state = pb.TaskState.ValueType(0 if reply.state is None else reply.state.public_state)
-    return pb.Affected(id=name, state=state, count=reply.count)
+    return pb.Affected(id=target, state=state, count=reply.count)
 
 
 def _parse_topics(request: pb.WatchRequest) -> frozenset[Topic]:

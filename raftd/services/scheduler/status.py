@@ -47,7 +47,7 @@ class ClusterView(MemberService):
             date_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
         )
 
-    def response(self, stale: bool, recent_count: int) -> pb.StatusResponse:
+    def build_status(self, stale: bool, recent_count: int) -> pb.StatusResponse:
         """Build a ``Status`` response from the applied state.
 
         Args:
@@ -56,8 +56,8 @@ class ClusterView(MemberService):
         """
         state, status = self._member.state, self._member.node.status()
         counts = queries.counts(state)
-        needs = {group.needs for group in state.indexes.queue}
-        needs |= {state.tasks[id_].spec.needs for node in state.nodes.values() for id_ in node.occupants}
+        requests = {group.needs for group in state.indexes.queue}
+        requests |= {state.tasks[id_].spec.needs for node in state.nodes.values() for id_ in node.occupants}
         blobs = blob_health(state, self._member.cluster_clock.now_ms())
         return pb.StatusResponse(
             cluster_id=f"{state.cluster_id:016x}",
@@ -66,9 +66,9 @@ class ClusterView(MemberService):
             commit_index=status.commit,
             quorum=self._quorum(status),
             read=self.read_info(stale),
-            executing=self._executing(state),
-            free_nodes=self._free_nodes(state),
-            nodes=self._nodes(state, status),
+            executing=self._executing_rows(state),
+            free_nodes=self._free_node_rows(state),
+            nodes=self._node_rows(state, status),
             pending=counts.pending,
             running=counts.running,
             succeeded=counts.succeeded,
@@ -77,13 +77,13 @@ class ClusterView(MemberService):
             next_pending=self._encode_tasks(queries.next_pending(state, recent_count)),
             recent=self._encode_tasks(queries.recently_finished(state, recent_count)),
             failures=self._encode_tasks(queries.recently_failed(state, recent_count)),
-            jobs=self._jobs(state, recent_count),
+            jobs=self._job_rows(state, recent_count),
             job_count=sum(1 for _ in active_jobs(state)),
             paused=paused_count(state),
             schedules=self._encode_tasks(task for task, _ in islice(state.schedules(), recent_count)),
             scheduled=len(state.indexes.schedules),
-            needs_memory=any(request and request.memory_mib for request in needs),
-            needs_gpus=any(request and request.milli_gpus for request in needs),
+            needs_memory=any(request and request.memory_mib for request in requests),
+            needs_gpus=any(request and request.milli_gpus for request in requests),
             blobs_with_too_few_copies=blobs.degraded_count,
             lost_blobs=blobs.lost_count,
         )
@@ -91,7 +91,7 @@ class ClusterView(MemberService):
     def _encode_tasks(self, tasks: Iterable[Task]) -> list[pb.Task]:
         return encode_page(map(redact, tasks), LIST_BYTES, self._member.state.dates)[0]
 
-    def explanation(self, task: Task, stale: bool) -> pb.ExplainResponse:
+    def explain_task(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Explain a task's current state. On the leader, this accounts for unreachable executors."""
         state, unreachable = self._member.state, frozenset[str]()
         plan = None
@@ -99,8 +99,8 @@ class ClusterView(MemberService):
             unreachable = frozenset(state.nodes) - self._member.leadership.sessions.attached
             plan = self._member.leadership.last_plan
         attempt = task.current
-        left_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
-        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, left_ms, plan)
+        ttl_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
+        info = explain(state, task, self._member.cluster_clock.now_ms(), unreachable, ttl_ms, plan)
         if attempt and (progress := self._progress(attempt)) and progress.message == STORING:
             info = replace(info, summary=f"{info.summary}; it is {STORING}: {progress.fraction:.0%} sent")
         return encode_explanation(info, self.read_info(stale), state.dates)
@@ -109,7 +109,7 @@ class ClusterView(MemberService):
         session = self._member.leadership.sessions.session(attempt.node)
         return None if session is None else session.progress.get(attempt.token)
 
-    def _reachable(self, status: Status) -> frozenset[int]:
+    def _live_stores(self, status: Status) -> frozenset[int]:
         """Return the stores known to be up: this node and, on the leader, all recently active peers.
 
         Raft's ``recent_active`` flag is unsuitable, because every CheckQuorum round resets it.
@@ -124,11 +124,11 @@ class ClusterView(MemberService):
 
     def _quorum(self, status: Status) -> pb.Quorum:
         voters = status.configuration.voters
-        up = len(self._reachable(status) & set(voters))
+        up = len(self._live_stores(status) & set(voters))
         return pb.Quorum(voters=len(voters), up=up, ok=status.role is Role.LEADER and up > len(voters) // 2)
 
-    def _executing(self, state: State) -> list[pb.ExecutingRow]:
-        now = self._member.cluster_clock.now_ms()
+    def _executing_rows(self, state: State) -> list[pb.ExecutingRow]:
+        now_ms = self._member.cluster_clock.now_ms()
         rows = []
         for row in sorted(queries.executing(state), key=lambda row: (_natural_key(row.node), row.slot)):
             task, attempt = redact(row.task), row.attempt
@@ -142,7 +142,7 @@ class ClusterView(MemberService):
                     owner=task.spec.owner,
                     attempt=attempt.number,
                     fencing_token=TOKEN.to_message(attempt.token),
-                    elapsed_ms=max(0, now - attempt.occupied_at_ms),
+                    elapsed_ms=max(0, now_ms - attempt.occupied_at_ms),
                     progress=-1.0 if progress is None else progress.fraction,
                     message="" if progress is None or is_hidden(task.spec) else progress.message,
                     stopping=attempt.stopping is not None,
@@ -150,7 +150,7 @@ class ClusterView(MemberService):
             )
         return rows
 
-    def _jobs(self, state: State, limit: int) -> list[pb.JobRow]:
+    def _job_rows(self, state: State, limit: int) -> list[pb.JobRow]:
         return [
             pb.JobRow(
                 job_id=job_name(row.job.id),
@@ -168,7 +168,7 @@ class ClusterView(MemberService):
             for row in unfinished(state, self._member.cluster_clock.now_ms(), limit)
         ]
 
-    def _free_nodes(self, state: State) -> list[pb.FreeNodeRow]:
+    def _free_node_rows(self, state: State) -> list[pb.FreeNodeRow]:
         return [
             pb.FreeNodeRow(
                 node=node.name,
@@ -180,13 +180,13 @@ class ClusterView(MemberService):
             for node in sorted(queries.free_nodes(state), key=lambda node: _natural_key(node.name))
         ]
 
-    def _nodes(self, state: State, status: Status) -> list[pb.NodeRow]:
-        reachable = self._reachable(status)
+    def _node_rows(self, state: State, status: Status) -> list[pb.NodeRow]:
+        reachable = self._live_stores(status)
         members = {member.name: member for member in self._member.members.all()}
         names = sorted({*members, *state.nodes}, key=_natural_key)
-        return [self._node(name, members.get(name), status, reachable) for name in names]
+        return [self._node_row(name, members.get(name), status, reachable) for name in names]
 
-    def _node(
+    def _node_row(
         self, name: str, member: MemberView | None, status: Status, reachable: frozenset[int]
     ) -> pb.NodeRow:
         node = self._member.state.nodes.get(name)
@@ -227,11 +227,11 @@ class ClusterView(MemberService):
             row.labels.update(dict(node.all_labels))
             row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
             row.reserved = sum(map(len, node.reserved))
-            if (lease_left_ms := self._lease_left_ms(node)) is not None:
-                row.lease_left_ms = lease_left_ms
+            if (ttl_ms := self._lease_ttl_ms(node)) is not None:
+                row.lease_left_ms = ttl_ms
         return row
 
-    def _lease_left_ms(self, node: Node) -> int | None:
+    def _lease_ttl_ms(self, node: Node) -> int | None:
         """Return the time until the first of a node's tasks is reassigned, unless its lease is renewed."""
         tasks = self._member.state.tasks
         ttls_ms = [
@@ -239,7 +239,7 @@ class ClusterView(MemberService):
             for task_id in node.occupants
         ]
         return min(
-            (left_ms for left_ms in ttls_ms if left_ms is not None),
+            (ttl_ms for ttl_ms in ttls_ms if ttl_ms is not None),
             default=self._member.leadership.leases.ttl_ms(node.name, node.incarnation),
         )
 

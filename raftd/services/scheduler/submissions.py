@@ -88,22 +88,22 @@ class SubmissionHandler(MemberService):
         self._program_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def submit(
-        self, request: pb.SubmitRequest, context: Context, call_count: int = 1
+        self, request: pb.SubmitRequest, context: Context, request_count: int = 1
     ) -> pb.SubmitResponse:
         """Accept or reject each submission in a batch independently. Raises ``Overloaded``.
 
         Args:
-            call_count: how many client requests the batch merges. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
+            request_count: how many client requests the batch merges. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
         if self._in_flight >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded(
                 "too many requests wait for an answer of the leader", try_="try again in a second"
             )
-        self._in_flight += call_count
+        self._in_flight += request_count
         try:
             return await self._prepare_and_submit(request, context)
         finally:
-            self._in_flight -= call_count
+            self._in_flight -= request_count
 
     async def _prepare_and_submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         check_count(request.submissions, "submissions")
@@ -171,13 +171,13 @@ class SubmissionHandler(MemberService):
         Event loop lag is added to a request's age, since the request may have been queued here that long. The cluster
         uses the age to reject ids that may have expired.
         """
-        lag_ms, has_name = round(self._member.node.lag_ms), current_principal().has_name
+        lag_ms, has_verified_owner = round(self._member.node.lag_ms), current_principal().has_verified_owner
         for request in requests:
             if not request.request_id:
                 request.request_id = secrets.token_hex(16)
             elif lag_ms and request.HasField("request_age_ms"):
                 request.request_age_ms = min(request.request_age_ms + lag_ms, MAX_TIME_MS)
-            if has_name:
+            if has_verified_owner:
                 request.request_id = ownership.scope_id(request.request_id)
 
     def _created_ms(self, request: IdentifiedMessage, now_ms: int) -> int:
@@ -243,12 +243,12 @@ class SubmissionHandler(MemberService):
         await asyncio.sleep(0)  # searching for an impossible date takes many milliseconds
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
-        date_ms = max(0, clock.date_ms())
-        next_date_ms, principal = next(fire_times(spec.cron, spec.zone, date_ms)), current_principal()
+        start_ms = max(0, clock.date_ms())
+        next_fire_ms, principal = next(fire_times(spec.cron, spec.zone, start_ms)), current_principal()
         # If the calling attempt has since finished, ``revalidate_principal`` rejects it before the proposal.
         task = None if principal.attempt is None else self._member.state.tasks.get(principal.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node
-        return Schedule(date_ms, next_date_ms, invitation, submitted_by=principal.user, submitted_on=node)
+        return Schedule(start_ms, next_fire_ms, invitation, submitted_by=principal.user, submitted_on=node)
 
     async def _build_response(
         self, early: list[pb.SubmitReply | None], submits: list[commands.Submit], replies: Sequence[Reply]
@@ -292,15 +292,15 @@ class SubmissionHandler(MemberService):
 
         Merged submissions reference no upstream files, so they can skip ``validate_ownership``.
         """
-        suspects: list[int] = []
+        positions: list[int] = []
         start = 0
         for command in chain.from_iterable(map(merge, _split_batches(requests))):
             count = submission_count(command)
             await self._maybe_yield(count)
             if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
-                suspects += range(start, start + count)
+                positions += range(start, start + count)
             start += count
-        return await self._validate(requests, suspects)
+        return await self._validate(requests, positions)
 
     async def _validate(self, requests: Sequence[Request], positions: Iterable[int]) -> dict[int, Rejection]:
         """Validate the requests at ``positions`` against the applied state. Return the rejections by position."""
@@ -438,7 +438,7 @@ def _estimate_reads(state: State, request: Request) -> int:
             count, specs = job.total + len(job.reused), [sample_spec(state, job)]
         elif (task := state.tasks.get(request.task_id)) is not None:
             specs = [task.spec]
-    inputs = [text for spec in specs for text in spec.inputs]
+    inputs = [pattern for spec in specs for pattern in spec.inputs]
     jobs = filter(None, [state.jobs.get(source.target) for source in input_sources(inputs) if source.job])
     return count + len(inputs) + sum([job.total + len(job.reused) for job in jobs if job.finished_at_ms])
 

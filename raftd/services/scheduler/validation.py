@@ -73,7 +73,7 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
         searched_chars: the running total for earlier submissions in the same RPC.
     """
     count = min(array.size, state.settings.max_array)
-    patterns = [text for text in spec.inputs if has_placeholder(text, array)]
+    patterns = [pattern for pattern in spec.inputs if has_placeholder(pattern, array)]
     size = count * expanded_bytes(patterns, array, spec) if patterns else 0
     if searched_chars + size > MAX_SEARCHED_CHARS:
         raise InvalidRequest("the inputs of these tasks have too long names", try_="submit in parts")
@@ -111,22 +111,22 @@ def check_python(state: State, version: str) -> None:
 def validate_ownership(state: State, request: Request) -> Rejection | None:
     """Reject a request that retries another owner's task or reads its files."""
     if isinstance(request, commands.Retry):
-        return ownership.validate(state, job_name(request.job_id) or task_name(request.task_id))
-    sources = input_sources([text for spec in request_specs(request) for text in spec.inputs])
-    names = [job_name(source.target) if source.job else task_name(source.target) for source in sources]
-    return next(filter(None, (ownership.validate(state, name) for name in names)), None)
+        return ownership.validate_access(state, job_name(request.job_id) or task_name(request.task_id))
+    sources = input_sources([pattern for spec in request_specs(request) for pattern in spec.inputs])
+    targets = [job_name(source.target) if source.job else task_name(source.target) for source in sources]
+    return next(filter(None, (ownership.validate_access(state, id_) for id_ in targets)), None)
 
 
 def add_eviction_warning(state: State, reply: Reply) -> Reply:
     """Add a warning to the reply if the accepted job exceeds the retention limit."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
         return reply
-    total, kept = job.total + len(job.reused), state.settings.tasks_kept
-    if total <= kept:
+    total, limit = job.total + len(job.reused), state.settings.tasks_kept
+    if total <= limit:
         return reply
     note = (
-        f"j{job.id} has {total} tasks, but the cluster keeps only your last {kept} finished tasks, so its first "
-        f"results will be evicted; to keep them: raftctl settings tasks_kept={total + kept}"
+        f"j{job.id} has {total} tasks, but the cluster keeps only your last {limit} finished tasks, so its first "
+        f"results will be evicted; to keep them: raftctl settings tasks_kept={total + limit}"
     )
     return replace(reply, note=f"{reply.note}; {note}".removeprefix("; "))
 

@@ -48,12 +48,12 @@ class WatchFanout:
         data, gap = bytearray(), page.gap
         for change in changes:
             if len(data) >= WATCH_BYTES:
-                yield _response(data, change.index, gap)
+                yield _merge_responses(data, change.index, gap)
                 data, gap = bytearray(), False
             hidden = restricted and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
             data += (self._cache.get((id(change), hidden)) or self._encode(change, hidden, dates))[1]
         if data or gap:
-            yield _response(data, page.next_index, gap)
+            yield _merge_responses(data, page.next_index, gap)
 
     async def pause(self) -> None:
         """Let changes accumulate before a caught-up watcher's next response."""
@@ -79,7 +79,7 @@ class WatchFanout:
         return entry
 
 
-def _response(data: bytearray, next_index: int, gap: bool) -> pb.WatchResponse:
+def _merge_responses(data: bytearray, next_index: int, gap: bool) -> pb.WatchResponse:
     """Merge serialized responses into one. Concatenated protobuf encodings parse as a merged message."""
     response = pb.WatchResponse(next_index=next_index, gap=gap)
     response.MergeFromString(bytes(data))

@@ -30,13 +30,13 @@ def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator
         yield
     except DecodeError:
         raise PeerUnreachable(f"{node.name} has sent an invalid answer") from None
-    except RpcFailed as failed:
+    except RpcFailed as failure:
         if not node.is_worker:
             raise
-        error_type = type(failed.error())
+        error_type = type(failure.error())
         if not about_attempt or error_type not in (LogsGone, NotRunning, InvalidRequest, DeadlinePassed):
             error_type = PeerUnreachable
-        raise error_type(f"{node.name}: {failed.details}") from None
+        raise error_type(f"{node.name}: {failure.details}") from None
 
 
 def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) -> pb.NodeInfoResponse:

@@ -139,7 +139,7 @@ def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
 def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    token = InvitationToken.read(cluster.invite("anna", "viewer").token.encode())
+    token = InvitationToken.parse(cluster.invite("anna", "viewer").token.encode())
     cluster.propose(Uninvite("anna"))
     cluster.submit()  # this also writes to the disk that the withdrawal is committed
     cluster.stop("n1")
