@@ -82,7 +82,15 @@ class Process:
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
         if not self.fenced:
-            self.loop.create_task(work())
+            self.loop.create_task(self._supervise(work))
+
+    async def _supervise(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Report an unhandled exception. Nothing awaits the task, so a crashed handler would pass for a lost reply."""
+        try:
+            await work()
+        except Exception as error:
+            if not self.fenced:
+                self.loop.callback_failed(error)
 
     def own(self, task: asyncio.Task[Any]) -> None:
         """Register a task of this process, so that it is cancelled when the process dies."""
@@ -124,7 +132,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         event_count: number of callbacks that have run.
         after_event: called after each callback, with the simulated process to which the callback belongs, or None.
         after_thread: called after each function that would run in a thread.
-        callback_failed: called with an exception that a callback raised.
+        callback_failed: called with an exception from a callback, or from a task of ``Process.start``.
     """
 
     def __init__(self) -> None:

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from raftd.node.raft_node import RaftNode
+from tests.sim.checks import Violation
 from tests.sim.plan import plan_of
 from tests.sim.world import run
 
@@ -46,6 +48,12 @@ def test_seed_510325() -> None:
 def test_seed_124879663() -> None:
     """A member was replaced although the log was too full to record the new copies of its blobs."""
     run(replace(plan_of(124879663), steers=False)).check()
+
+
+def test_a_crashed_rpc_handler_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(RaftNode, "read_barrier")
+    with pytest.raises(Violation, match="read_barrier"):
+        run(plan_of(0)).check()
 
 
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
