@@ -138,10 +138,14 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
         for name, value in vars(module).items():
             # The others are the ranges of types, or of the clock.
             if isinstance(value, int) and re.fullmatch(
-                r"_?MAX_(?!U64|ORDER|TIME_MS)\w+|_PLAIN_PENDING|_BLOCK|_INLINE_SPEC_BYTES", name
+                r"_?MAX_(?!U64|ORDER|TIME_MS)\w+|_PLAIN_PENDING|_BLOCK|_INLINE_SPEC_BYTES"
+                r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
+                name,
             ):
                 found.setdefault((name, value), []).append(module)
-    return {key: users for key, users in found.items() if any(".scheduler." in one.__name__ for one in users)}
+    return {
+        key: users for key, users in found.items() if any("raftd.scheduler." in m.__name__ for m in users)
+    }
 
 
 @contextmanager
