@@ -75,5 +75,7 @@ def backup_with_duplicate_task() -> bytes:
         world.submit()
     frozen = with_overwritten_task(world.state.freeze(), 1, encode(world.task(3)))
     about = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
-    data = archive.encode_about(about) + archive.encode_member("state/0", b"".join(encode_snapshot(frozen)))
-    return data + archive.encode_end(hashlib.sha256(data).hexdigest())
+    data = archive.encode_manifest(about) + archive.encode_member(
+        "state/0", b"".join(encode_snapshot(frozen))
+    )
+    return data + archive.encode_trailer(hashlib.sha256(data).hexdigest())

@@ -32,7 +32,7 @@ from raftctl.client.models import (
 from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
 from raftctl.views.reasons import Failures, group, more_memory
-from raftd.base.cron import format_date
+from raftd.base.cron import format_timestamp
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
 
@@ -89,7 +89,7 @@ def next_date(task: Task) -> str:
     return (
         ""
         if task.schedule is None or task.state.terminal
-        else format_date(task.schedule.next_at_ms, task.zone)
+        else format_timestamp(task.schedule.next_at_ms, task.zone)
     )
 
 
@@ -104,7 +104,7 @@ def last_run(task: Task) -> str:
     one = task.schedule
     if one is None or one.last_run is None:
         return ""
-    when = "by hand" if one.last_run_by_hand else format_date(one.last_run_at_ms or 0, task.zone)
+    when = "by hand" if one.last_run_by_hand else format_timestamp(one.last_run_at_ms or 0, task.zone)
     return f"{_run_with_state(one)} ({when})"
 
 

@@ -162,7 +162,7 @@ def create_bootstrap_dir(
         restore_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
 
     # The snapshot replaces the genesis entry, so the log is empty.
-    init_directory(path, identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes, fill=fill)
+    init_directory(path, identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes, populate=fill)
 
 
 def create_joining_dir(data_dir: Path, identity: Identity, segment_bytes: int) -> None:

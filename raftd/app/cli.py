@@ -97,7 +97,7 @@ class _RunCommand(TyperCommand):
             annotation = bool if setting.type is bool else list[str] if setting.repeatable else str
             is_hidden = position >= COMMON_SETTINGS
             option = typer.Option(
-                None, setting.option, metavar=setting.forms[0], help=setting.help, hidden=is_hidden
+                None, setting.option, metavar=setting.syntax[0], help=setting.help, hidden=is_hidden
             )
             options[setting.name] = annotation | None, option
         self.params += build_options(options)

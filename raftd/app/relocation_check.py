@@ -41,7 +41,7 @@ async def confirm_copy(config: NodeConfig, directory: DataDirectory) -> None:
     def latest(store_id: int) -> Start:
         start = directory.starts.latest(store_id)
         recorded = [node.incarnation for node in replayed.state.nodes.values() if node.store_id == store_id]
-        return Start(max(start.incarnation, registered.get(store_id, 0), *recorded), start.number)
+        return Start(max(start.incarnation, registered.get(store_id, 0), *recorded), start.nonce)
 
     def record_missing(reasons: Mapping[str, str]) -> None:
         nonlocal missing

@@ -25,7 +25,7 @@ from raftd.base.filesystem import LockHeld, LocksUnsupported, RealFileSystem, lo
 from raftd.errors import StorageError
 from raftd.slot.syscalls import boottime_ms
 from raftd.slot.work_dirs import remove_tree
-from raftd.storage.directory import LOCK_FILE, take_lock
+from raftd.storage.directory import LOCK_FILE, acquire_lock
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ def _temporary_directory() -> Iterator[Path]:
                 _remove_if_unused(path)
             directory = Path(tempfile.mkdtemp(prefix=prefix))
             stack.callback(remove_tree, directory)
-            stack.callback(take_lock(RealFileSystem(), str(directory)).release)
+            stack.callback(acquire_lock(RealFileSystem(), str(directory)).release)
         except OSError as error:
             raise StorageError(
                 f"cannot create a temporary directory: {error}", try_="set TMPDIR, or add --data-dir"

@@ -44,14 +44,14 @@ CHUNK_BYTES = 256 * 1024
 MAX_DATA_BYTES = 64 * 1024 * 1024
 """The maximum size of a member that is read into memory in one piece."""
 
-_Number = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
+_BoundedInt = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
 """A count or timestamp. In Unix milliseconds, the upper bound is in the year 5138."""
 
 _ACCEPT_LOSS = "+accept-loss"
 """A checksum suffix in join files. It makes 0.4.0 nodes, which cannot skip corrupt records, reject the backup."""
 
 _BLOCK_BYTES = tarfile.BLOCKSIZE
-_END = bytes(2 * _BLOCK_BYTES)
+_END_OF_ARCHIVE = bytes(2 * _BLOCK_BYTES)
 """Every tar archive ends with two empty blocks."""
 
 
@@ -70,22 +70,22 @@ class About:
     """
 
     cluster_id: str
-    epoch: _Number
-    index: _Number
-    made_at_ms: _Number
+    epoch: _BoundedInt
+    index: _BoundedInt
+    made_at_ms: _BoundedInt
     version: str
-    pending: _Number
-    running: _Number
-    succeeded: _Number
-    failed: _Number
-    cancelled: _Number
+    pending: _BoundedInt
+    running: _BoundedInt
+    succeeded: _BoundedInt
+    failed: _BoundedInt
+    cancelled: _BoundedInt
     without_results: bool = False
 
 
 class _VersionInfo(msgspec.Struct):
     """The manifest fields that are common to all formats."""
 
-    format: _Number
+    format: _BoundedInt
     version: Annotated[str, msgspec.Meta(pattern=r"^[!-~]{1,64}\Z")]
 
 
@@ -128,14 +128,14 @@ def encode_member(name: str, data: bytes) -> bytes:
     return encode_header(name, len(data)) + data + padding(len(data))
 
 
-def encode_about(about: About) -> bytes:
+def encode_manifest(manifest: About) -> bytes:
     """Encode the manifest, which is the first member."""
-    return encode_member(ABOUT, json.dumps({"format": BASE_FORMAT, **asdict(about)}).encode())
+    return encode_member(ABOUT, json.dumps({"format": BASE_FORMAT, **asdict(manifest)}).encode())
 
 
-def encode_end(checksum: str) -> bytes:
+def encode_trailer(checksum: str) -> bytes:
     """Encode the trailer. ``checksum`` is the hex SHA-256 of everything before it."""
-    return encode_member(CHECKSUM, checksum.encode()) + _END
+    return encode_member(CHECKSUM, checksum.encode()) + _END_OF_ARCHIVE
 
 
 class ArchiveMember:
@@ -147,7 +147,7 @@ class ArchiveMember:
     """
 
     def __init__(self, reader: _Reader, name: str, size_bytes: int) -> None:
-        self.folder, _, self.name = name.partition("/")
+        self.section, _, self.name = name.partition("/")
         self.size_bytes = size_bytes
         self._reader = reader
         self._remaining_bytes = size_bytes
@@ -162,7 +162,7 @@ class ArchiveMember:
     def data(self) -> bytes:
         """Read the data into memory. Raises ``StorageError``."""
         if self.size_bytes > MAX_DATA_BYTES:
-            raise corrupt_error(self._reader.path, f"its member {self.folder!r} has {self.size_bytes} bytes")
+            raise corrupt_error(self._reader.path, f"its member {self.section!r} has {self.size_bytes} bytes")
         return b"".join(self.chunks())
 
 
@@ -176,9 +176,9 @@ class _Reader:
         while True:
             checksum = self._hash.hexdigest()
             member = self._next()
-            if member.folder == CHECKSUM:
+            if member.section == CHECKSUM:
                 stored = member.data().decode(errors="replace")
-                end = padding(member.size_bytes) + _END
+                end = padding(member.size_bytes) + _END_OF_ARCHIVE
                 if stored != checksum or self._file.read(len(end) + 1) != end:
                     raise corrupt_error(self.path, "its checksum is wrong")
                 return
@@ -217,14 +217,14 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
     """
     with open_input(path) as file:
         members = _Reader(path, file).members()
-        about = next(members, None)
-        if about is None or about.folder != ABOUT:
+        manifest = next(members, None)
+        if manifest is None or manifest.section != ABOUT:
             raise corrupt_error(path, f"it does not begin with {ABOUT}")
-        yield about
+        yield manifest
         yield from members
 
 
-def decode_about(path: Path, member: ArchiveMember) -> About:
+def decode_manifest(path: Path, member: ArchiveMember) -> About:
     """Decode the manifest from a backup's first member.
 
     Raises:
@@ -242,18 +242,18 @@ def decode_about(path: Path, member: ArchiveMember) -> About:
 def check_backup(path: Path) -> Checked:
     """Verify a backup's checksum and return its summary. Raises like ``read_backup``."""
     members = read_backup(path)
-    about = decode_about(path, next(members))
+    manifest = decode_manifest(path, next(members))
     blob_count = missing_count = 0
     one_machine = False
     for member in members:
-        if member.folder == BLOBS:
+        if member.section == BLOBS:
             blob_count += 1
-        elif member.folder == MISSING:
+        elif member.section == MISSING:
             missing_count = sum(chunk.count(b"\n") for chunk in member.chunks())
-        elif member.folder == ONE_MACHINE:
+        elif member.section == ONE_MACHINE:
             one_machine = True
     size_bytes = path.stat().st_size
-    return Checked(about, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
+    return Checked(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
 
 
 def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
@@ -267,7 +267,7 @@ def check_replaceable(path: Path, cluster_id: str, try_: str) -> None:
     problem = "is not a backup"
     if path.is_file():  # reading a pipe would block
         with suppress(StorageError, UnknownFormat), closing(read_backup(path)) as members:
-            if decode_about(path, next(members)).cluster_id == cluster_id:
+            if decode_manifest(path, next(members)).cluster_id == cluster_id:
                 return
             problem = "is a backup of another cluster"
     raise Rejected(f"{path} exists already, and {problem}", try_=try_)
@@ -294,7 +294,7 @@ def finish_backup(file: BinaryIO) -> Checked:
 
 def read_checksum(path: Path) -> str:
     """Return a backup's stored checksum without verifying it. Raises ``OSError``."""
-    length = len(encode_end("0" * 64))
+    length = len(encode_trailer("0" * 64))
     with open_input(path) as file:
         file.seek(max(file.seek(0, 2) - length + _BLOCK_BYTES, 0))
         return file.read(64).decode(errors="replace")

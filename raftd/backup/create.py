@@ -50,12 +50,12 @@ class BackupCreator:
     def __init__(
         self,
         state: Callable[[], State],
-        refresh: Callable[[], Awaitable[object]],
+        read_barrier: Callable[[], Awaitable[object]],
         open_group: OpenGroup,
         one_machine: bool,
     ) -> None:
         self._state = state
-        self._refresh = refresh
+        self._read_barrier = read_barrier
         self._open_group = open_group
         self._one_machine = one_machine
 
@@ -76,15 +76,16 @@ class BackupCreator:
             DiskFull: this node has no space to cache remote blobs.
             RaftdError: no leader responded in time.
         """
-        await self._refresh()
+        await self._read_barrier()
         state = self._state()
-        about, frozen = _summarize(state, without_results=without_results), _without_tokens(state.freeze())
+        manifest = _build_manifest(state, without_results=without_results)
+        frozen = _without_tokens(state.freeze())
         if without_results:
             frozen = await _without_results(state, frozen)
         frozen = await asyncio.to_thread(redact_environments, frozen)
         hasher = hashlib.sha256()
         buffer = bytearray()
-        async with aclosing(self._encode_members(about, frozen, allow_missing)) as members:
+        async with aclosing(self._encode_members(manifest, frozen, allow_missing)) as members:
             async for chunk in members:
                 buffer += chunk
                 if len(buffer) >= archive.CHUNK_BYTES:
@@ -92,17 +93,17 @@ class BackupCreator:
                     yield bytes(buffer)
                     buffer.clear()
         hasher.update(buffer)
-        yield bytes(buffer) + archive.encode_end(hasher.hexdigest())
+        yield bytes(buffer) + archive.encode_trailer(hasher.hexdigest())
 
     async def _encode_members(
-        self, about: About, frozen: FrozenState, allow_missing: bool
+        self, manifest: About, frozen: FrozenState, allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
-        yield archive.encode_about(about)
+        yield archive.encode_manifest(manifest)
         async with aclosing(_rechunk(encode_snapshot(frozen))) as parts:
-            number = 0
+            part_index = 0
             async for part in parts:
-                yield archive.encode_member(f"{archive.STATE}/{number:08}", part)
-                number += 1
+                yield archive.encode_member(f"{archive.STATE}/{part_index:08}", part)
+                part_index += 1
         if self._one_machine:
             yield archive.encode_member(archive.ONE_MACHINE, b"")
         missing: list[str] = []
@@ -110,11 +111,11 @@ class BackupCreator:
             async for chunk in blobs:
                 yield chunk
         # A busy cluster garbage-collects blobs during a long backup. Tolerate that, or every retry would fail too.
-        needed = list(filter(None, map(self._state().blob, missing)))
-        if needed and not allow_missing:
-            lost_count = sum(not record.holders for record in needed)
+        absent = list(filter(None, map(self._state().blob, missing)))
+        if absent and not allow_missing:
+            lost_count = sum(not record.holders for record in absent)
             raise BlobNotFound(
-                f"no node can send {len(needed)} inputs or results now, for example blob {needed[0].ref.digest[:12]}"
+                f"no node can send {len(absent)} inputs or results now, for example blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else ""),
                 try_="add --allow-missing for a backup without them; to get them back: raftctl doctor",
             )
@@ -137,7 +138,7 @@ class BackupCreator:
                 yield archive.padding(size_bytes)
 
 
-def _summarize(state: State, *, without_results: bool) -> About:
+def _build_manifest(state: State, *, without_results: bool) -> About:
     counts = queries.counts(state)
     return About(
         cluster_id=f"{state.cluster_id:016x}",

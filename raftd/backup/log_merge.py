@@ -72,7 +72,7 @@ def _surviving_entries(logs: Sequence[SalvagedLog]) -> set[EntryId]:
         key
         for log in logs
         for entry, _ in chain(log.entries, log.corrected)
-        if (key := EntryId(entry.term, entry.index)) not in log.replaced
+        if (key := EntryId(entry.term, entry.index)) not in log.overwritten
     }
 
 

@@ -38,7 +38,7 @@ from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from raftd.scheduler.state.placeholders import array_title
 from raftd.scheduler.state.replicated import State
-from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, check_initialised, take_lock
+from raftd.storage.directory import BLOBS_DIRECTORY, LOCK_FILE, acquire_lock, check_initialised
 from raftd.storage.errors import EntryFailed
 from raftd.storage.identity import Identity, read_identity
 from raftd.storage.snapshot_files import MAX_BLOCK_BYTES, open_snapshot
@@ -89,8 +89,8 @@ class Recovery:
 
     def text(self) -> str:
         """Return the human-readable report."""
-        at = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
-        headline = f"All entries up to {self.index:,} are here; the last is from {at:%Y-%m-%d %H:%M:%S}."
+        dt = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
+        headline = f"All entries up to {self.index:,} are here; the last is from {dt:%Y-%m-%d %H:%M:%S}."
         lines = [
             f"{headline} Tasks that were accepted later may be missing.",
             f"{_describe_counts(self.counts)}.",
@@ -138,8 +138,8 @@ def _describe_counts(counts: queries.TaskCounts) -> str:
 
 
 def _abbreviate(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
-    return ", ".join(names[:MAX_LISTED]) + more
+    suffix = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(names[:MAX_LISTED]) + suffix
 
 
 def recover(
@@ -177,18 +177,18 @@ def _recover(
     with ExitStack() as locks:
         for directory in identities:
             if fs.exists(f"{directory}/{LOCK_FILE}"):
-                locks.callback(take_lock(fs, directory).release)
+                locks.callback(acquire_lock(fs, directory).release)
         _check_identities(identities)
         stores = [salvage_store(fs, path, node) for path, node in identities.items() if not node.worker]
         if not stores:
             raise ConfigError("none of the directories belongs to a member: workers have no log")
         merged = _merge(stores, accept_loss)
-        last, failure = _apply(fs, stores, merged, merged.last.index)
-        state = last.state
+        replayed, failure = _replay(fs, stores, merged, merged.last.index)
+        state = replayed.state
         if not state.applied_index:
             raise StorageError("nothing can be recovered: the beginning of the log is damaged or missing")
         commit = max(merged.base.index, *(store.log.commit_index for store in stores))
-        committed = last if commit >= state.applied_index else _apply(fs, stores, merged, commit)[0]
+        committed = replayed if commit >= state.applied_index else _replay(fs, stores, merged, commit)[0]
         unusable = _find_unusable(stores, committed)
         if not force and failure is None:
             _check_majority(stores, unusable, committed.configuration)
@@ -263,23 +263,23 @@ def _find_divergent(
     """Compute ``Recovery.other_logs``."""
     counts = {}
     for store in stores:
-        own = merge_logs([store.log], store.snapshots)
-        shared = max((key.index for key in own.ids() & merged.ids()), default=own.last.index)
+        log = merge_logs([store.log], store.snapshots)
+        common_index = max((key.index for key in log.ids() & merged.ids()), default=log.last.index)
         # Entries that conflict with committed ones are invalid, unless this log also committed them, which is possible
         # if a stale copy of a directory has voted.
-        if shared < own.last.index and not store.log.commit_index <= shared < commit_index:
-            counts[store.identity.name] = queries.counts(_apply(fs, [store], own, own.last.index)[0].state)
+        if common_index < log.last.index and not store.log.commit_index <= common_index < commit_index:
+            counts[store.identity.name] = queries.counts(_replay(fs, [store], log, log.last.index)[0].state)
     return counts
 
 
 def _find_unusable(stores: Sequence[SalvagedStore], committed: InitialState) -> dict[str, str]:
     """Compute ``Recovery.unusable``."""
     reasons = {store.identity.name: store.start_error for store in stores if store.start_error}
-    for store, other in permutations(stores, 2):
+    for store, peer in permutations(stores, 2):
         store_id = store.identity.store_id
-        if store.starts and other.starts and store.starts.predates(other.starts.latest(store_id)):
+        if store.starts and peer.starts and store.starts.predates(peer.starts.latest(store_id)):
             reasons[store.identity.name] = (
-                f"it is an old copy: it lacks a start that {other.identity.name} knows"
+                f"it is an old copy: it lacks a start that {peer.identity.name} knows"
             )
     usable = {store.identity.store_id for store in stores if store.identity.name not in reasons}
     if absent := ", ".join(member.name for member in committed.members if member.store_id not in usable):
@@ -324,7 +324,7 @@ def _check_loss(stores: Sequence[SalvagedStore], merged: MergedLog, failure: Ent
             )
 
 
-def _apply(
+def _replay(
     fs: SalvageFileSystem, stores: Sequence[SalvagedStore], merged: MergedLog, index: int
 ) -> tuple[InitialState, EntryFailed | None]:
     """Replay the log up to ``index``. If an entry fails, return the state before it along with the error."""
@@ -398,7 +398,7 @@ class _OfflineBlobs:
 
 async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> Checked | None:
     """Write the backup and return its summary. A dry run still reads everything, to detect missing blobs."""
-    creator = BackupCreator(lambda: state, _skip_refresh, blobs.open_group, one_machine=False)
+    creator = BackupCreator(lambda: state, _noop_barrier, blobs.open_group, one_machine=False)
     async with aclosing(creator.create(allow_missing=True)) as chunks:
         if into is None:
             async for _ in chunks:
@@ -416,7 +416,7 @@ async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -
             ) from error
 
 
-async def _skip_refresh() -> None:
+async def _noop_barrier() -> None:
     """Do nothing: the recovered state is final, so it needs no read barrier."""
 
 

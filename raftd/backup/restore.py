@@ -100,21 +100,21 @@ def _initial_state(
 ) -> tuple[FrozenState, int]:
     """Return the new cluster's initial state and the number of lost tasks. ``store`` returns the blobs' digests."""
     reader = source.members()
-    about = archive.decode_about(source.path, next(reader))
+    manifest = archive.decode_manifest(source.path, next(reader))
     frozen: FrozenState | None = None
     stored: set[str] = set()
-    for folder, members in groupby(reader, lambda member: member.folder):
-        if folder == archive.STATE:
+    for section, members in groupby(reader, lambda member: member.section):
+        if section == archive.STATE:
             frozen = decode_frozen(chain.from_iterable(member.chunks() for member in members))
-        elif folder == archive.BLOBS:
+        elif section == archive.BLOBS:
             blobs = ((member.name, member.size_bytes, member.chunks()) for member in members)
             stored |= store(blobs)
     if frozen is None:
         raise StorageError("the tasks are missing")
     state, lost_count = load_intact(frozen)
-    epoch = max(source.epoch, about.epoch + 1)
-    new = Genesis(genesis.cluster_id, epoch, genesis.members)
-    StateMachine(state).apply_restore(state.applied_index + 1, new, stored)
+    epoch = max(source.epoch, manifest.epoch + 1)
+    new_genesis = Genesis(genesis.cluster_id, epoch, genesis.members)
+    StateMachine(state).apply_restore(state.applied_index + 1, new_genesis, stored)
     return state.freeze(), lost_count
 
 

@@ -28,7 +28,7 @@ from raftd.storage.segment import (
     parse_segment_name,
     scan_record,
 )
-from raftd.storage.wal import LogEnd, check_end, read_mark
+from raftd.storage.wal import LogEnd, check_end_mark, read_mark
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -72,7 +72,7 @@ class SalvagedLog:
     last: EntryId = START
     entries: list[SalvagedEntry] = field(default_factory=list)
     corrected: list[SalvagedEntry] = field(default_factory=list)
-    replaced: set[EntryId] = field(default_factory=set)
+    overwritten: set[EntryId] = field(default_factory=set)
     committed: dict[int, EntryId] = field(default_factory=dict)
     commit_index: int = 0
     intact: RecoveredLog | None = None
@@ -90,7 +90,7 @@ def salvage_log(
         mark = None
     try:
         scan = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
-        check_end(directory, scan, mark)
+        check_end_mark(directory, scan, mark)
     except (CorruptStore, LostEntries, OSError) as error:
         reader = _Reader(fs, directory, (cluster_id, store_id))
         reader.read_all(mark)
@@ -128,9 +128,9 @@ class _Reader:
         """Read all segments. ``mark`` is the end mark, which reveals a lost tail."""
         end, seal_chain, is_sealed = LogEnd(0, 0, 0), 0, False
         for name in list_names(self._fs, self._directory):
-            if (numbers := parse_segment_name(name)) is None:
+            if (parsed := parse_segment_name(name)) is None:
                 continue
-            sequence, first_index = numbers
+            sequence, first_index = parsed
             raw = self._fs.read(f"{self._directory}/{name}")
             raw = raw[: len(raw) // SECTOR_BYTES * SECTOR_BYTES]
             header, chain, raw = self._read_header(raw)
@@ -185,8 +185,8 @@ class _Reader:
             index, term = record.base
             self._set_last(EntryId(term, index))
         for entry in record.entries:
-            term_before = self._terms.get(entry.index - 1)
-            previous = None if term_before is None else EntryId(term_before, entry.index - 1)
+            previous_term = self._terms.get(entry.index - 1)
+            previous = None if previous_term is None else EntryId(previous_term, entry.index - 1)
             entries.append(SalvagedEntry(entry, previous))
             self._append(EntryId(entry.term, entry.index))
         if record.hard_state is not None:
@@ -198,9 +198,9 @@ class _Reader:
     def _append(self, key: EntryId) -> None:
         """Append an entry, overwriting all entries from its index on."""
         while self._surviving and self._surviving[-1].index >= key.index:
-            self.log.replaced.add(self._surviving.pop())
+            self.log.overwritten.add(self._surviving.pop())
         self._surviving.append(key)
-        self.log.replaced.discard(key)
+        self.log.overwritten.discard(key)
         self._set_last(key)
 
     def _set_last(self, last: EntryId) -> None:

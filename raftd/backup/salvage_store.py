@@ -67,9 +67,9 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
     has_diverged, is_moved, starts = False, False, None
     try:
         check_condemned(fs, path)
-        last = read_incarnation(fs, path, identity.store_id)
-        starts = StartHistory(fs, path, last.number)
-        is_moved = is_copy(fs, path, identity, last, moved=True)
+        saved = read_incarnation(fs, path, identity.store_id)
+        starts = StartHistory(fs, path, saved.number)
+        is_moved = is_copy(fs, path, identity, saved, moved=True)
         if log.intact is not None:
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:

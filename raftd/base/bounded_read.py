@@ -21,10 +21,10 @@ MAX_TOML_DOTS = 2000
 
 def open_input(path: Path) -> BinaryIO:
     """Open a file for reading. A FIFO without a writer reads as empty instead of blocking. Raises ``OSError``."""
-    return open(path, "rb", opener=_open_without_waiting)
+    return open(path, "rb", opener=_open_nonblocking)
 
 
-def _open_without_waiting(path: str, flags: int) -> int:
+def _open_nonblocking(path: str, flags: int) -> int:
     descriptor = os.open(path, flags | os.O_NONBLOCK)
     os.set_blocking(descriptor, True)
     return descriptor

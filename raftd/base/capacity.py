@@ -88,13 +88,13 @@ def with_resource_labels(labels: Mapping[str, str], reserved_mib: int = 0) -> di
 
 
 def _gpu_label(names: tuple[str, ...]) -> str:
-    text = ",".join(names)
-    if len(text) > MAX_TEXT_CHARS:  # seven UUIDs overflow a label, but CUDA accepts UUID prefixes
-        text = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", text)
-    if len(text) > MAX_TEXT_CHARS:
-        text = text[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
-        _warn("the ids of %d GPUs exceed the label length limit; offering only %s", len(names), text)
-    return text
+    label = ",".join(names)
+    if len(label) > MAX_TEXT_CHARS:  # seven UUIDs overflow a label, but CUDA accepts UUID prefixes
+        label = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", label)
+    if len(label) > MAX_TEXT_CHARS:
+        label = label[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
+        _warn("the ids of %d GPUs exceed the label length limit; offering only %s", len(names), label)
+    return label
 
 
 def _query_driver(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -139,10 +139,10 @@ def _is_installed(program: str) -> bool:
     return shutil.which(program) is not None
 
 
-def _warn(text: str, *values: object) -> None:
+def _warn(message: str, *args: object) -> None:
     import logging
 
-    logging.getLogger(__name__).warning(text, *values)
+    logging.getLogger(__name__).warning(message, *args)
 
 
 def _slurm_cores() -> int:
@@ -151,8 +151,8 @@ def _slurm_cores() -> int:
 
 def _env_int(name: str) -> int:
     """Return an environment variable as an integer, or 0 if it is unset or invalid."""
-    text = os.environ.get(name, "")
-    return int(text) if text.isdecimal() else 0
+    value = os.environ.get(name, "")
+    return int(value) if value.isdecimal() else 0
 
 
 def _cgroups(root: Path) -> Iterator[Path]:

@@ -8,7 +8,7 @@ import typer
 import typer.main
 
 
-def build_options(declared: Mapping[str, tuple[Any, Any]]) -> list[Any]:
+def build_options(specs: Mapping[str, tuple[Any, Any]]) -> list[Any]:
     """Return options to add to a command's ``params``.
 
     They are built from a synthetic signature, because Typer's constructors change between versions.
@@ -19,11 +19,11 @@ def build_options(declared: Mapping[str, tuple[Any, Any]]) -> list[Any]:
 
     def command() -> None: ...
 
-    command.__annotations__ = {name: kind for name, (kind, _) in declared.items()}
+    command.__annotations__ = {name: annotation for name, (annotation, _) in specs.items()}
     command.__signature__ = inspect.Signature(  # type: ignore[attr-defined]  # inspect reads it
         [
-            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=option, annotation=kind)
-            for name, (kind, option) in declared.items()
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=option, annotation=annotation)
+            for name, (annotation, option) in specs.items()
         ]
     )
     app = typer.Typer(add_completion=False)

@@ -237,11 +237,11 @@ class Setting:
         return f"{self._meta.description} [default: {default}]"
 
     @property
-    def forms(self) -> tuple[str, str]:
+    def syntax(self) -> tuple[str, str]:
         """The expected value format, as a metavar for the help and a description for errors."""
         if get_origin(self.type) is Literal:
-            *others, last = get_args(self.type)
-            return "|".join((*others, last)), f"{', '.join(others)} or {last}"
+            *choices, last_choice = get_args(self.type)
+            return "|".join((*choices, last_choice)), f"{', '.join(choices)} or {last_choice}"
         return {
             int: ("N", f"a whole number from {self._meta.ge} to {self._meta.le}"),
             bool: ("", "true or false"),
@@ -258,7 +258,7 @@ class Setting:
             return msgspec.convert(self._normalize(value), self._field.type, strict=False, dec_hook=_convert)
         except (msgspec.ValidationError, ConfigError):
             text = " ".join(value) if isinstance(value, tuple) else value  # a repeated flag
-            raise ConfigError(f"{source} = {text!r} must be {self.forms[1]}") from None
+            raise ConfigError(f"{source} = {text!r} must be {self.syntax[1]}") from None
 
     def _normalize(self, value: object) -> object:
         """Normalize syntax that msgspec does not support: ``yes``, ``a,b`` and ``key=value``."""

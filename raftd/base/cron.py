@@ -43,21 +43,21 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
         )
     tz = _load_zone(zone)
     try:
-        for date in CronSim(_MACROS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, tz)):
+        for fire_time in CronSim(_MACROS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, tz)):
             # During the repeated hour at the end of DST, cronsim can return a time in the past.
-            if (date_ms := int(date.timestamp()) * 1000) > after_ms:
-                yield (after_ms := date_ms)
+            if (fire_time_ms := int(fire_time.timestamp()) * 1000) > after_ms:
+                yield (after_ms := fire_time_ms)
     except Exception as error:  # an uncaught error would crash every leader that evaluates this schedule
         raise InvalidRequest(f"{cron!r} is not a cron expression: {str(error).lower()}", _EXAMPLE) from None
     raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE)
 
 
-def format_date(date_ms: int, zone: str) -> str:
+def format_timestamp(timestamp_ms: int, zone: str) -> str:
     """Format a timestamp as in ``2026-01-31 02:30 CET``, falling back to UTC for an unknown time zone."""
-    date = datetime.fromtimestamp(date_ms // 1000, UTC)
+    dt = datetime.fromtimestamp(timestamp_ms // 1000, UTC)
     with suppress(InvalidRequest):
-        date = date.astimezone(_load_zone(zone))
-    return date.strftime("%Y-%m-%d %H:%M:%S %Z" if date.second else "%Y-%m-%d %H:%M %Z")
+        dt = dt.astimezone(_load_zone(zone))
+    return dt.strftime("%Y-%m-%d %H:%M:%S %Z" if dt.second else "%Y-%m-%d %H:%M %Z")
 
 
 def local_zone() -> str:

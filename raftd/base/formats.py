@@ -24,9 +24,9 @@ def release_number(version: str) -> int:
     return 10_000 * int(major) + 100 * int(minor) + int(patch)
 
 
-def release_name(number: int) -> str:
+def release_name(release: int) -> str:
     """Decode a ``release_number`` into a version string."""
-    return f"{number // 10_000}.{number // 100 % 100}.{number % 100}"
+    return f"{release // 10_000}.{release // 100 % 100}.{release % 100}"
 
 
 RELEASE = release_number(__version__)
@@ -34,7 +34,7 @@ RELEASE = release_number(__version__)
 TOO_OLD_HINT = "finish that work with the old version, and start a new cluster with this one"
 
 
-def check_format(what: str, number: int, version: str) -> None:
+def check_format(subject: str, format_version: int, version: str) -> None:
     """Reject data in an unsupported format.
 
     Args:
@@ -45,14 +45,14 @@ def check_format(what: str, number: int, version: str) -> None:
     Raises:
         UnknownFormat: the format is too old or too new.
     """
-    if number < BASE_FORMAT:
+    if format_version < BASE_FORMAT:
         writer = f"raftd {version}" if version else "an earlier version"
         raise UnknownFormat(
-            f"{what} is from {writer}, and too old for raftd {__version__}", try_=TOO_OLD_HINT
+            f"{subject} is from {writer}, and too old for raftd {__version__}", try_=TOO_OLD_HINT
         )
-    if number > FORMAT:
+    if format_version > FORMAT:
         raise UnknownFormat(
-            f"{what} has format {number} of raftd {version or '(unknown version)'}; "
+            f"{subject} has format {format_version} of raftd {version or '(unknown version)'}; "
             f"this is raftd {__version__}, which knows the formats up to {FORMAT}",
             try_=f"install raftd {version or 'in the version of the other nodes'} on this node",
         )

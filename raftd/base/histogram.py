@@ -23,14 +23,14 @@ class Histogram:
         total: the sum of all observations.
     """
 
-    __slots__ = ("counts", "limits", "total")
+    __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self, limits: Sequence[float]) -> None:
-        self.limits = tuple(limits)
-        self.counts = [0] * (len(self.limits) + 1)
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
         self.total = 0.0
 
     def add(self, value: float) -> None:
         """Record an observation."""
-        self.counts[bisect_left(self.limits, value)] += 1
+        self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value

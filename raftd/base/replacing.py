@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from io import BufferedRandom
 from pathlib import Path
 
-_PARTIAL = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
+_TEMP_PATTERN = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 
 
 @contextmanager
@@ -32,21 +32,21 @@ def replacing(
     Raises:
         OSError: with ``path`` as its filename, so that a failed write identifies the full disk.
     """
-    partial = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # NAME_MAX is 255
+    temp_path = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # NAME_MAX is 255
     mode &= 0o777
     with suppress(OSError):  # usually there is no old file
         mode &= path.stat().st_mode | 0o700
     try:
-        with _create_locked(partial, mode) as descriptor:
+        with _create_locked(temp_path, mode) as descriptor:
             # NFS only reports a full disk on close, so close before renaming. Use a duplicate to keep the lock.
-            with open(partial, "r+b", opener=lambda *_: os.dup(descriptor)) as file:
+            with open(temp_path, "r+b", opener=lambda *_: os.dup(descriptor)) as file:
                 yield file
                 if durable:
                     file.flush()
                     os.fsync(file.fileno())
             if modified_ns is not None:
                 os.utime(descriptor, ns=(modified_ns, modified_ns))
-            partial.replace(path)
+            temp_path.replace(path)
         if durable:
             directory = os.open(path.parent, os.O_RDONLY)
             try:
@@ -55,21 +55,21 @@ def replacing(
                 os.close(directory)
     except BaseException as error:
         with suppress(OSError):  # it may not exist; do not mask the original error
-            partial.unlink()
-        if isinstance(error, OSError) and error.filename in (None, str(partial)):
+            temp_path.unlink()
+        if isinstance(error, OSError) and error.filename in (None, str(temp_path)):
             error.filename = str(path)
         raise
 
 
 @contextmanager
-def _create_locked(partial: Path, mode: int) -> Iterator[int]:
+def _create_locked(temp_path: Path, mode: int) -> Iterator[int]:
     """Create a file and yield its locked descriptor. The lock protects it from ``remove_abandoned``."""
     while True:
-        descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
+        descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
         try:
             with suppress(OSError):  # if locks are unsupported, `remove_abandoned` cannot take one either
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
-            if partial.exists():  # retry if it was removed before we locked it
+            if temp_path.exists():  # retry if it was removed before we locked it
                 yield descriptor
                 return
         finally:
@@ -82,7 +82,7 @@ def remove_abandoned(directory: Path) -> None:
         names = os.listdir(directory)
     except OSError:  # missing or write-only
         return
-    for name in filter(re.compile(_PARTIAL).fullmatch, names):
+    for name in filter(re.compile(_TEMP_PATTERN).fullmatch, names):
         with suppress(OSError):  # in use, just renamed, or owned by another user
             descriptor = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
             try:

@@ -54,12 +54,12 @@ class MonitoredTask(Generic[T]):
     def __init__(self, coro: Coroutine[Any, Any, T]) -> None:
         self._loop = asyncio.get_running_loop()
         self._progress = _Progress(self._loop.time)
-        self.share()
+        self.add_waiter()
         context = copy_context()
         context.run(_current.set, self._progress)
         self.task = self._loop.create_task(coro, context=context)
 
-    def share(self) -> None:
+    def add_waiter(self) -> None:
         """Propagate this task's progress to the calling task."""
         if (waiter := _current.get()) is not None:
             self._progress.waiters.append(waiter)

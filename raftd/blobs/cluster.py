@@ -156,7 +156,7 @@ class ClusterBlobs:
 
     def __init__(
         self,
-        name: str,
+        node: str,
         local: LocalBlobs,
         peers: PeerBlobs,
         directory: BlobDirectory,
@@ -166,7 +166,7 @@ class ClusterBlobs:
     ) -> None:
         self.local = local
         self.directory = directory
-        self._name = name
+        self._node = node
         self._peers = peers
         self._record_holders = record_holders
         self._drop = drop
@@ -252,7 +252,7 @@ class ClusterBlobs:
             # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
             batch.write.task.add_done_callback(lambda done: done.cancelled() or done.exception())
         else:
-            batch.write.share()
+            batch.write.add_waiter()
         batch.blobs += blobs
         batch.size_bytes += sum(blob.ref.size_bytes for blob in blobs)
         if batch.size_bytes >= GROUP_BYTES:
@@ -263,7 +263,7 @@ class ClusterBlobs:
         async with self._batch_permits:
             if self._open_batch is batch:
                 self._open_batch = None
-            return await self._push_quorum(batch.blobs, Counter(), self._timeouts.hedge_s)
+            return await self._push_quorum(batch.blobs, Counter(), self._timeouts.hedge_delay_s)
 
     async def _push_quorum(
         self, blobs: Sequence[Blob], sent_bytes: Counter[str], stall_s: float
@@ -280,8 +280,8 @@ class ClusterBlobs:
         if record.ref != ref or not (record.holders or self.local.stat(ref.digest)):
             return ()
 
-        async def hold(name: str) -> None:
-            if failures := await self.hold_on(name, [record]):
+        async def hold(node: str) -> None:
+            if failures := await self.hold_on(node, [record]):
                 raise BlobNotFound(failures[ref.digest])
 
         try:
@@ -310,45 +310,49 @@ class ClusterBlobs:
             return tuple(sorted(holders))
         if write.full and not has_majority(set(voters) - write.full, voters):
             raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", try_=DISK_FULL_HINT)
-        counted = tuple(sorted(holders.intersection(voters)))
-        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), counted, write.failures)
+        voter_holders = tuple(sorted(holders.intersection(voters)))
+        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_holders, write.failures)
 
-    def _is_healthy(self, name: str) -> bool:
+    def _is_healthy(self, node: str) -> bool:
         """Return whether a node is likely to respond."""
-        in_cooldown = self._cooldown_until_s.get(name, 0.0) > asyncio.get_running_loop().time()
-        return name == self._name or (self.directory.is_up(name) and not in_cooldown)
+        in_cooldown = self._cooldown_until_s.get(node, 0.0) > asyncio.get_running_loop().time()
+        return node == self._node or (self.directory.is_up(node) and not in_cooldown)
 
-    def _rank_nodes(self, names: Sequence[str], preferred: Collection[str]) -> list[str]:
+    def _rank_nodes(self, nodes: Sequence[str], preferred: Collection[str]) -> list[str]:
         """Order the candidates for a quorum write, breaking ties round-robin."""
         self._write_count += 1
-        first = self._write_count % max(len(names), 1)
+        start = self._write_count % max(len(nodes), 1)
         return sorted(
-            (*names[first:], *names[:first]),
-            key=lambda name: (not self._is_healthy(name), name not in preferred, name != self._name),
+            (*nodes[start:], *nodes[:start]),
+            key=lambda node: (not self._is_healthy(node), node not in preferred, node != self._node),
         )
 
-    async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], name: str) -> None:
-        async def counted(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+    async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], node: str) -> None:
+        async def count_bytes(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
             async for chunk in parts:
                 yield chunk
-                sent_bytes[name] += sum(map(len, chunk.values()))
+                sent_bytes[node] += sum(map(len, chunk.values()))
 
         for group in split_groups(blobs):
-            if name == self._name:
+            if node == self._node:
                 await self.local.pin(group)
             else:
-                async with aclosing(self.local.send(group, name)) as parts, aclosing(counted(parts)) as sent:
-                    await self._peers.push(name, [blob.ref for blob in group], sent)
+                async with (
+                    aclosing(self.local.send(group, node)) as parts,
+                    aclosing(count_bytes(parts)) as sent,
+                ):
+                    await self._peers.push(node, [blob.ref for blob in group], sent)
             record_progress()
-        sent_bytes[name] = sum(blob.ref.size_bytes for blob in blobs)
+        sent_bytes[node] = sum(blob.ref.size_bytes for blob in blobs)
 
-    async def renew_on(self, name: str, refs: Sequence[BlobRef]) -> None:
+    async def renew_on(self, node: str, refs: Sequence[BlobRef]) -> None:
         """Extend the GC grace period of a member's new replicas. Raises ``BlobNotFound``, ``Unavailable``."""
-        for first in range(0, len(refs), GROUP_COUNT):
-            if name == self._name:
-                await self.local.renew(refs[first : first + GROUP_COUNT])
+        for start in range(0, len(refs), GROUP_COUNT):
+            group = refs[start : start + GROUP_COUNT]
+            if node == self._node:
+                await self.local.renew(group)
             else:
-                await self._peers.renew(name, refs[first : first + GROUP_COUNT], 2 * self._timeouts.renew_s)
+                await self._peers.renew(node, group, 2 * self._timeouts.renew_interval_s)
 
     # --- verifying and repairing ----------------------------------------------------------------------------------
 
@@ -361,8 +365,8 @@ class ClusterBlobs:
             An error message for each digest that failed.
         """
         # Non-holders often have an intact cached copy, because a task has read the blob there.
-        others = list(filter(self.directory.is_up, self.directory.members()))
-        missing = {record.ref: replace(record, holders=(*record.holders, *others)) for record in group}
+        live_members = list(filter(self.directory.is_up, self.directory.members()))
+        missing = {record.ref: replace(record, holders=(*record.holders, *live_members)) for record in group}
         try:
             for ref in await self.local.pin_intact(list(missing)):
                 del missing[ref]
@@ -370,7 +374,7 @@ class ClusterBlobs:
         except RaftdError as error:
             errors = dict.fromkeys(missing, error)
         errors |= {ref: BlobUnreadable(ref.digest) for ref in errors if self.local.is_unreadable(ref.digest)}
-        recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._name in rec.holders)
+        recorded = (rec.ref.digest for rec in group if rec.ref in errors and self._node in rec.holders)
         if (lost := [digest for digest in recorded if self.local.stat(digest) is None]) and self._drop:
             first_error = next(iter(errors.values()))
             log.warning("lost %d blob replicas and failed to refetch them: %s", len(lost), first_error)
@@ -389,28 +393,28 @@ class ClusterBlobs:
         readable = {ref for ref, _ in await self.local.load(ref.digest for ref, _ in blobs)}
         return errors | {ref: BlobUnreadable(ref.digest) for ref, _ in blobs if ref not in readable}
 
-    async def hold_on(self, name: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+    async def hold_on(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Run ``hold`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
         timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled holder
         try:
             return await with_stall_timeout(
-                self.hold(group) if name == self._name else self._peers.hold(name, group), timeout_s
+                self.hold(group) if node == self._node else self._peers.hold(node, group), timeout_s
             )
         except TimeoutError:
-            raise PeerUnreachable(f"{name} made no progress for {timeout_s:g} s") from None
+            raise PeerUnreachable(f"{node} made no progress for {timeout_s:g} s") from None
 
     async def unreachable_members(self) -> dict[str, str]:
         """Probe all other members. Return an error message for each unreachable one, by name."""
         errors = {}
 
-        async def probe(name: str) -> None:
-            timeout_s = self._timeouts.stall_s if self.directory.is_up(name) else self._timeouts.hedge_s
+        async def probe(node: str) -> None:
+            timeout_s = self._timeouts.stall_s if self.directory.is_up(node) else self._timeouts.hedge_delay_s
             try:
-                await self._peers.renew(name, (), timeout_s)
+                await self._peers.renew(node, (), timeout_s)
             except RaftdError as error:
-                errors[name] = f"{name} does not answer ({error.message})"
+                errors[node] = f"{node} does not answer ({error.message})"
 
-        await asyncio.gather(*(probe(name) for name in self.directory.members() if name != self._name))
+        await asyncio.gather(*(probe(node) for node in self.directory.members() if node != self._node))
         return errors
 
     # --- bulk reads -----------------------------------------------------------------------------------------------
@@ -450,34 +454,34 @@ class ClusterBlobs:
         """
         blobs: list[Blob] = []
         missing: dict[BlobRef, dict[str, RaftdError]] = {record.ref: {} for record in group}
-        holders = dict.fromkeys(name for record in group for name in record.holders if name != self._name)
-        names = sorted(holders, key=lambda name: not self._is_healthy(name))
-        for name in names:
-            records = [record for record in group if record.ref in missing and name in record.holders]
+        holders = dict.fromkeys(node for record in group for node in record.holders if node != self._node)
+        nodes = sorted(holders, key=lambda node: not self._is_healthy(node))
+        for node in nodes:
+            records = [record for record in group if record.ref in missing and node in record.holders]
             if not records:
                 continue
             failure: RaftdError = BlobNotFound("it has no copy")
             try:
                 # If our own link is slow, every holder appears to stall, so give the last one more time.
-                timeout_s = self._timeouts.timeout_s if name == names[-1] else self._timeouts.stall_s
-                blobs += await self._pull_from(name, records, timeout_s)
+                timeout_s = self._timeouts.timeout_s if node == nodes[-1] else self._timeouts.stall_s
+                blobs += await self._pull_from(node, records, timeout_s)
             except DiskFull:
                 raise
             except (BlobNotFound, ContentMismatch, Unavailable) as error:
-                log.info("failed to fetch %d blobs from %s: %s", len(records), name, error)
+                log.info("failed to fetch %d blobs from %s: %s", len(records), node, error)
                 failure = error
             for record in records:
-                missing[record.ref][name] = failure
+                missing[record.ref][node] = failure
             for blob in blobs:
                 missing.pop(blob.ref, None)
         return blobs, {ref: _fetch_error(ref, failures) for ref, failures in missing.items()}
 
-    async def _pull_from(self, name: str, group: Sequence[BlobRecord], timeout_s: float) -> list[Blob]:
+    async def _pull_from(self, node: str, group: Sequence[BlobRecord], timeout_s: float) -> list[Blob]:
         """Fetch a group from one node. Raises ``PeerUnreachable`` if it stalls, or ``BlobNotFound``."""
 
-        async def pulled() -> AsyncGenerator[Chunk, None]:
+        async def pull_chunks() -> AsyncGenerator[Chunk, None]:
             try:
-                async with aclosing(self._peers.pull(name, [rec.ref.digest for rec in group])) as chunks:
+                async with aclosing(self._peers.pull(node, [rec.ref.digest for rec in group])) as chunks:
                     async for chunk in chunks:
                         yield chunk
             except RaftdError as error:
@@ -485,22 +489,22 @@ class ClusterBlobs:
                 raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
 
         async def receive() -> list[Blob]:
-            async with aclosing(pulled()) as chunks:
-                return await self.local.receive_group(chunks, pinned=self._name in group[0].holders)
+            async with aclosing(pull_chunks()) as chunks:
+                return await self.local.receive_group(chunks, pinned=self._node in group[0].holders)
 
         try:
             return await with_stall_timeout(receive(), timeout_s)
         except TimeoutError:
-            raise PeerUnreachable(f"{name} sent nothing for {timeout_s:.3g} s") from None
+            raise PeerUnreachable(f"{node} sent nothing for {timeout_s:.3g} s") from None
 
     # --- fetching a single blob -----------------------------------------------------------------------------------
 
     async def fetch(self, digest: str) -> Path:
-        """Return the path of a freshly verified local copy. Raises like ``ensure``."""
+        """Return the path of a freshly verified local copy. Raises like ``ensure_local``."""
         return await self._ensure_verified(digest, self.local.path)
 
     async def open(self, digest: str) -> BlobReader:
-        """Open a freshly verified local copy. Raises like ``ensure``."""
+        """Open a freshly verified local copy. Raises like ``ensure_local``."""
         return await self._ensure_verified(digest, self._open_local)
 
     async def _open_local(self, digest: str) -> BlobReader:
@@ -509,15 +513,15 @@ class ClusterBlobs:
         return await self.local.open(blobs[0])
 
     async def _ensure_verified(self, digest: str, verify: Callable[[str], Awaitable[T]]) -> T:
-        await self.ensure(digest)
+        await self.ensure_local(digest)
         try:
             return await verify(digest)
         except BlobNotFound:
             # The local copy was bad and is now treated as missing, so fetch it again.
-            await self.ensure(digest)
+            await self.ensure_local(digest)
             return await verify(digest)
 
-    async def ensure(self, digest: str) -> None:
+    async def ensure_local(self, digest: str) -> None:
         """Fetch a blob unless it is already local. Concurrent calls for the same blob share one transfer.
 
         Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible holder is unreachable.
@@ -534,7 +538,7 @@ class ClusterBlobs:
             flight = self._flights[digest] = _Flight(MonitoredTask(transfer()))
             flight.transfer.task.add_done_callback(lambda _: self._remove_flight(digest, flight))
         else:
-            flight.transfer.share()
+            flight.transfer.add_waiter()
         flight.waiter_count += 1
         try:
             await asyncio.shield(flight.transfer.task)
@@ -570,13 +574,13 @@ class ClusterBlobs:
         if errors:
             raise errors[record.ref]
         # If this node is a recorded holder, the new copy replaces a lost or corrupt replica and must not be evicted.
-        await self.local.write(blobs, pinned=self._name in record.holders)
+        await self.local.write(blobs, pinned=self._node in record.holders)
 
 
 def _fetch_error(ref: BlobRef, failures: dict[str, RaftdError]) -> RaftdError:
-    reasons = "; ".join(f"{name}: {error}" for name, error in failures.items()) or "no other node has a copy"
-    kind = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
-    return kind(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", try_="raftctl doctor")
+    reasons = "; ".join(f"{node}: {error}" for node, error in failures.items()) or "no other node has a copy"
+    cls = PeerUnreachable if any(error.retryable for error in failures.values()) else BlobNotFound
+    return cls(f"blob {ref.digest[:12]} cannot be copied to this node ({reasons})", try_="raftctl doctor")
 
 
 async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:

@@ -248,25 +248,25 @@ class DiskBlobs:
     ) -> None:
         self._open_file = open_file
         self._free_bytes = free_bytes
-        self._spare_bytes = headroom_bytes
+        self._headroom_bytes = headroom_bytes
         self.bad_replica_count = 0
         """The number of corrupt, unreadable or missing files detected."""
         self.max_blob_bytes = max_blob_bytes
         self._sync = sync
         self._cache_limit_bytes = cache_limit_bytes
         self._clock_ms = clock_ms
-        self._pinned = path / "pinned"
-        self._cache = path / "cache"
-        self._temp = path / "temp"
-        self._quarantine = path / "quarantine"
+        self._pinned_dir = path / "pinned"
+        self._cache_dir = path / "cache"
+        self._temp_dir = path / "temp"
+        self._quarantine_dir = path / "quarantine"
         self._lock = threading.RLock()
         """Held across slow disk I/O, so the event loop must never acquire it."""
         self._files: dict[str, _FileInfo] = {}
         """The local files by digest. Every update is a single atomic dict operation, so readers need no lock."""
-        self._cached: dict[str, None] = {}
+        self._lru: dict[str, None] = {}
         """Unpinned blobs, least recently used first."""
         self.cached_bytes = 0
-        self._latest_ns = 0
+        self._max_mtime_ns = 0
         """The highest mtime of any blob file."""
         self._upload_count = 0
         try:
@@ -284,7 +284,7 @@ class DiskBlobs:
         self.check_upload(digest, size_bytes)
         with self._lock:
             self._upload_count += 1
-            path = self._temp / str(self._upload_count)
+            path = self._temp_dir / str(self._upload_count)
         try:
             return Upload(
                 path,
@@ -310,15 +310,15 @@ class DiskBlobs:
         # Small files are cached task inputs, such as runtime environments. They may use half the headroom, so that
         # tasks can still start when large blobs have filled the disk.
         is_small = size_bytes is not None and size_bytes <= SMALL_BLOB_BYTES
-        needed_bytes = write_bytes + self._spare_bytes // (2 if is_small else 1)
+        needed_bytes = write_bytes + self._headroom_bytes // (2 if is_small else 1)
         try:
-            if (missing_bytes := needed_bytes - self._free_bytes(self._temp)) <= 0:
+            if (missing_bytes := needed_bytes - self._free_bytes(self._temp_dir)) <= 0:
                 return
             with self._lock:
-                for file in self._quarantine.iterdir():
+                for file in self._quarantine_dir.iterdir():
                     file.unlink()
                 self._evict(self.cached_bytes - missing_bytes)
-            if needed_bytes > self._free_bytes(self._temp):
+            if needed_bytes > self._free_bytes(self._temp_dir):
                 raise DiskFull(
                     f"there is no space for a blob of {size_bytes or write_bytes} bytes", try_=DISK_FULL_HINT
                 )
@@ -409,9 +409,9 @@ class DiskBlobs:
         """Return whether the last read of a blob's file failed. Does not block."""
         return (info := self._files.get(digest)) is not None and info.is_unreadable
 
-    def idle(self, for_ms: int) -> Iterable[tuple[str, int]]:
-        """Return (digest, last-use time) for each blob unused for at least ``for_ms``. Does not block."""
-        cutoff_ms = self._clock_ms() - for_ms
+    def list_idle(self, min_idle_ms: int) -> list[tuple[str, int]]:
+        """Return (digest, last-use time) for each blob unused for at least ``min_idle_ms``. Does not block."""
+        cutoff_ms = self._clock_ms() - min_idle_ms
         files = self._files.copy()
         return [(digest, info.used_ms) for digest, info in files.items() if info.used_ms <= cutoff_ms]
 
@@ -420,7 +420,7 @@ class DiskBlobs:
         files = sorted(self._files.copy().items())
         return [BlobStat(BlobRef(digest, info.size_bytes), info.pinned) for digest, info in files]
 
-    def total(self) -> tuple[int, int]:
+    def usage(self) -> tuple[int, int]:
         """Return the blob count and the total size in bytes. Does not block."""
         files = self._files.copy()
         return len(files), sum([info.size_bytes for info in files.values()])
@@ -432,7 +432,7 @@ class DiskBlobs:
         self.open(digest).close()
         return self._move(digest, pinned=True)
 
-    def renew(self, digest: str) -> bool:
+    def touch(self, digest: str) -> bool:
         """Refresh a pinned blob's last-use time. Return False if it is missing or not pinned."""
         with self._lock:
             if (info := self._files.get(digest)) is None or not info.pinned:
@@ -447,7 +447,7 @@ class DiskBlobs:
             self._evict(self._cache_limit_bytes)
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, int]]) -> None:
-        """Delete blobs, unless they have been written or read since ``idle`` listed them."""
+        """Delete blobs, unless they have been written or read since ``list_idle`` listed them."""
         for digest, used_ms in blobs:
             with self._lock:
                 if (info := self._files.get(digest)) is not None and info.used_ms == used_ms:
@@ -463,7 +463,7 @@ class DiskBlobs:
             self._update_index(digest, None)
             path = self._path_for(digest, info.pinned)
             try:
-                (self._cache / digest).unlink(missing_ok=True)
+                (self._cache_dir / digest).unlink(missing_ok=True)
                 path.unlink(missing_ok=True)
                 sync_directory(path.parent)
             except OSError as error:
@@ -474,31 +474,31 @@ class DiskBlobs:
         """Set a blob's index entry and make it the most recently used, or remove it if ``info`` is None."""
         previous = self._files.get(digest)
         if previous is not None and not previous.pinned:
-            del self._cached[digest]
+            del self._lru[digest]
             self.cached_bytes -= previous.size_bytes
         if info is None:
             self._files.pop(digest, None)
             return
         self._files[digest] = info
         if not info.pinned:
-            self._cached[digest] = None
+            self._lru[digest] = None
             self.cached_bytes += info.size_bytes
 
     def _load(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for directory in (self._pinned, self._cache, self._temp, self._quarantine):
+        for directory in (self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir):
             directory.mkdir(exist_ok=True, mode=0o700)
-        for leftover in self._temp.iterdir():
+        for leftover in self._temp_dir.iterdir():
             leftover.unlink()
         self._empty_quarantine()
         sync_directory(path.parent)
         sync_directory(path)
         # An earlier process may have crashed before syncing this directory, in which case a power failure could still
         # lose files that we report as durable.
-        sync_directory(self._pinned)
+        sync_directory(self._pinned_dir)
         now_ms = self._clock_ms()
         files: list[tuple[int, str, _FileInfo]] = []
-        for directory, pinned in ((self._cache, False), (self._pinned, True)):
+        for directory, pinned in ((self._cache_dir, False), (self._pinned_dir, True)):
             for file in directory.iterdir():
                 try:
                     digest = check_digest(file.name)
@@ -510,23 +510,23 @@ class DiskBlobs:
                 age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
                 used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
                 files.append((status.st_mtime_ns, digest, _FileInfo(status.st_size, pinned, used_ms)))
-        self._latest_ns = max((row[0] for row in files), default=0)
+        self._max_mtime_ns = max((row[0] for row in files), default=0)
         for _, digest, info in sorted(files, key=lambda row: (row[2].pinned, row[0], row[1])):
             if info.pinned and digest in self._files:
-                (self._cache / digest).unlink()
+                (self._cache_dir / digest).unlink()
             self._update_index(digest, info)
         self._evict(self._cache_limit_bytes)
 
     def _empty_quarantine(self) -> None:
         """Delete corrupt and replaced files, and pin the rest: 0.4.0 also quarantined files after a read error."""
-        replaced = set(os.listdir(self._pinned))
-        for file in self._quarantine.iterdir():
+        replaced = set(os.listdir(self._pinned_dir))
+        for file in self._quarantine_dir.iterdir():
             if file.name in replaced or self._is_corrupt(file):
                 file.unlink()
                 continue
             with suppress(FileNotFoundError):  # a cached copy is newer, and has never failed
-                os.replace(self._cache / file.name, file)
-            os.replace(file, self._pinned / file.name)
+                os.replace(self._cache_dir / file.name, file)
+            os.replace(file, self._pinned_dir / file.name)
 
     def _is_corrupt(self, file: Path) -> bool:
         try:
@@ -546,15 +546,15 @@ class DiskBlobs:
 
     def _bump_mtime(self, path: Path) -> None:
         """Give a file the highest mtime of all blobs, which preserves the LRU order across restarts."""
-        self._latest_ns = max(self._latest_ns + 1, time.time_ns())
+        self._max_mtime_ns = max(self._max_mtime_ns + 1, time.time_ns())
         with suppress(OSError):
-            os.utime(path, ns=(self._latest_ns, self._latest_ns))
+            os.utime(path, ns=(self._max_mtime_ns, self._max_mtime_ns))
 
     def _publish(self, temp: Path, ref: BlobRef, pinned: bool) -> None:
         with self._lock:
-            old = self._files.get(ref.digest)
+            prev = self._files.get(ref.digest)
             # Overwrite any existing file in place: it may be corrupt, whereas the new one was just verified.
-            info = _FileInfo(ref.size_bytes, pinned if old is None else old.pinned, self._clock_ms())
+            info = _FileInfo(ref.size_bytes, pinned if prev is None else prev.pinned, self._clock_ms())
             path = self._path_for(ref.digest, info.pinned)
             os.replace(temp, path)
             sync_directory(path.parent)
@@ -588,7 +588,7 @@ class DiskBlobs:
         cutoff_ms = self._clock_ms() - EVICTION_GRACE_MS
         if self.cached_bytes <= limit_bytes:
             return
-        for digest in list(self._cached):
+        for digest in list(self._lru):
             if self._files[digest].used_ms <= cutoff_ms:
                 self._path_for(digest, pinned=False).unlink(missing_ok=True)
                 self._update_index(digest, None)
@@ -612,14 +612,14 @@ class DiskBlobs:
                 self._update_index(digest, None)
                 self.bad_replica_count += 1
                 with suppress(FileNotFoundError):
-                    os.replace(path, self._quarantine / digest)
-                (self._cache / digest).unlink(missing_ok=True)
+                    os.replace(path, self._quarantine_dir / digest)
+                (self._cache_dir / digest).unlink(missing_ok=True)
                 sync_directory(path.parent)
             except OSError as error:
                 raise storage_error(f"moving blob {digest[:12]} to quarantine", error) from error
 
     def _path_for(self, digest: str, pinned: bool) -> Path:
-        return (self._pinned if pinned else self._cache) / digest
+        return (self._pinned_dir if pinned else self._cache_dir) / digest
 
 
 def _link(source: Path, target: Path) -> bool:

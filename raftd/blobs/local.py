@@ -225,7 +225,7 @@ class LocalBlobs:
         blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in requested]
         if not blobs:
             return []
-        in_packs = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self.packs.renew(ref.digest)})
+        in_packs = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self.packs.touch(ref.digest)})
         try:
             with self.protect(refs):
                 await self.pin([blob for blob in blobs if blob.ref not in in_packs])
@@ -242,7 +242,7 @@ class LocalBlobs:
         for ref in refs:
             digest = ref.digest
             stat = self.stat(digest)
-            if stat is None or stat.ref != ref or not (self.packs.renew(digest) or self.disk.renew(digest)):
+            if stat is None or stat.ref != ref or not (self.packs.touch(digest) or self.disk.touch(digest)):
                 raise BlobNotFound(f"it does not have blob {ref.digest[:12]}")
 
     @contextmanager
@@ -318,9 +318,9 @@ class LocalBlobs:
         size_bytes = self.packs.size_bytes(check_digest(digest))
         return self.disk.stat(digest) if size_bytes is None else BlobStat(BlobRef(digest, size_bytes), True)
 
-    def total(self) -> tuple[int, int]:
+    def usage(self) -> tuple[int, int]:
         """Return the local blob count and the total size in bytes."""
-        files, small = self.disk.total(), self.packs.total()
+        files, small = self.disk.usage(), self.packs.usage()
         return files[0] + small[0], files[1] + small[1]
 
     # --- scrubbing and deleting -----------------------------------------------------------------------------------
@@ -370,7 +370,7 @@ class LocalBlobs:
     def _delete(self, replicas: Sequence[ReplicaVersion]) -> None:
         self.disk.delete_unchanged([(key, used_ms) for key, used_ms in replicas if isinstance(used_ms, int)])
         self.packs.delete_unchanged([(key, entry) for key, entry in replicas if isinstance(entry, PackEntry)])
-        self.packs.reclaim()
+        self.packs.compact()
 
 
 def _verify_small(data: bytes, digest: str | None, size_bytes: int | None) -> Blob:

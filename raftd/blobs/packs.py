@@ -60,10 +60,10 @@ _NAME = re.compile(r"(\d{10})\.(pack|index)")
 class PackEntry(Struct, frozen=True, gc=False):
     """A blob's location: the pack number, and the offset and size of its data."""
 
-    pack: int
+    pack_id: int
     offset: int
     size_bytes: int
-    renewed_count: int = 0
+    version: int = 0
     is_unreadable: bool = False
 
 
@@ -75,10 +75,10 @@ class _Pack:
         live_bytes: the size of those that have not been deleted or rewritten elsewhere.
     """
 
-    __slots__ = ("live_bytes", "number", "written_bytes")
+    __slots__ = ("live_bytes", "pack_id", "written_bytes")
 
-    def __init__(self, number: int, written_bytes: int = 0) -> None:
-        self.number = number
+    def __init__(self, pack_id: int, written_bytes: int = 0) -> None:
+        self.pack_id = pack_id
         self.written_bytes = written_bytes
         self.live_bytes = 0
 
@@ -111,13 +111,13 @@ class PackStore:
         """Serializes writers. Readers need no lock."""
         self._entries: dict[bytes, PackEntry] = {}
         self._packs: dict[int, _Pack] = {}
-        self._unloaded: list[int] = []
+        self._unreadable_packs: list[int] = []
         """The packs that have failed to load so far, whose contents are unknown."""
         self._file: File | None = None
         """The active pack; None if the next write starts a new one."""
         self._offset = 0
-        self._number = 0
-        self._scrubbed = 0
+        self._active_id = 0
+        self._scrub_cursor = 0
         self.bad_replica_count = 0
         """The number of corrupt, unreadable or missing blobs detected."""
         try:
@@ -137,13 +137,13 @@ class PackStore:
     def is_unreadable(self, digest: str) -> bool:
         """Return whether the last read of a blob failed, or it may be in an unloaded pack. Does not block."""
         entry = self.entry(digest)
-        return bool(self._unloaded) if entry is None else entry.is_unreadable
+        return bool(self._unreadable_packs) if entry is None else entry.is_unreadable
 
     def entries(self) -> list[tuple[str, PackEntry]]:
         """Return the digest and location of every blob. Does not block."""
         return [(digest.hex(), entry) for digest, entry in self._entries.copy().items()]
 
-    def total(self) -> tuple[int, int]:
+    def usage(self) -> tuple[int, int]:
         """Return the blob count and the total size in bytes, including headers. Does not block."""
         return len(self._entries), sum([pack.live_bytes for pack in self._packs.copy().values()])
 
@@ -173,37 +173,37 @@ class PackStore:
         for digest in digests:
             key = bytes.fromhex(digest)
             if (entry := self._entries.get(key)) is not None:
-                by_pack.setdefault(entry.pack, []).append((key, entry))
-        for number, entries in by_pack.items():
-            contents.update(self._read_from(number, entries))
+                by_pack.setdefault(entry.pack_id, []).append((key, entry))
+        for pack_id, entries in by_pack.items():
+            contents.update(self._read_from(pack_id, entries))
         return contents
 
-    def _read_from(self, number: int, entries: Sequence[tuple[bytes, PackEntry]]) -> dict[str, bytes]:
+    def _read_from(self, pack_id: int, entries: Sequence[tuple[bytes, PackEntry]]) -> dict[str, bytes]:
         contents = {}
         with ExitStack() as stack:
             file = None
             for key, entry in sorted(entries, key=lambda item: item[1].offset):
                 try:
-                    file = file or stack.enter_context(closing(self._fs.open_read(self._path(number))))
+                    file = file or stack.enter_context(closing(self._fs.open_read(self._path(pack_id))))
                     data = file.pread(entry.size_bytes, entry.offset)
                 except FileNotFoundError:
                     data = None
                 except OSError as error:
-                    self._record_read(key, number, error)
+                    self._record_read(key, pack_id, error)
                     continue
                 if data is not None and digest_of(data) == key.hex():
                     contents[key.hex()] = data
                     if entry.is_unreadable:
-                        self._record_read(key, number, None)
+                        self._record_read(key, pack_id, None)
                 elif not self._drop_corrupt(key, entry):
                     contents.update(self.read([key.hex()]))
         return contents
 
-    def _record_read(self, key: bytes, number: int, error: OSError | None) -> None:
+    def _record_read(self, key: bytes, pack_id: int, error: OSError | None) -> None:
         """Mark a blob in this pack as unreadable after an error, or as readable after it was verified."""
         with self._lock:
             entry = self._entries.get(key)
-            if entry is None or entry.pack != number or entry.is_unreadable == (error is not None):
+            if entry is None or entry.pack_id != pack_id or entry.is_unreadable == (error is not None):
                 return
             self._entries[key] = replace(entry, is_unreadable=error is not None)
             if error is not None:
@@ -217,25 +217,25 @@ class PackStore:
                 return False
             self.delete_unchanged([(key.hex(), entry)])
             self.bad_replica_count += 1
-        log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(entry.pack))
+        log.warning("blob %s in %s is corrupt", key.hex()[:12], self._path(entry.pack_id))
         return True
 
     def scrub_next(self) -> None:
         """Retry the unloaded packs, then verify every blob in the next pack. Must not be called concurrently."""
         self._load_packs()
-        numbers = sorted({entry.pack for entry in self._entries.copy().values()})
-        if numbers:
-            self._scrubbed = next((number for number in numbers if number > self._scrubbed), numbers[0])
-            for batch in self._live_batches(self._scrubbed):
+        pack_ids = sorted({entry.pack_id for entry in self._entries.copy().values()})
+        if pack_ids:
+            self._scrub_cursor = next((id_ for id_ in pack_ids if id_ > self._scrub_cursor), pack_ids[0])
+            for batch in self._live_batches(self._scrub_cursor):
                 self.read(batch)
 
     # --- deleting -----------------------------------------------------------------------------------------------
 
-    def renew(self, digest: str) -> bool:
+    def touch(self, digest: str) -> bool:
         """Bump a blob's version, so that ``delete_unchanged`` skips it. Return whether it is present and readable."""
         with self._lock:
             if (entry := self.entry(digest)) is not None:
-                self._entries[bytes.fromhex(digest)] = replace(entry, renewed_count=entry.renewed_count + 1)
+                self._entries[bytes.fromhex(digest)] = replace(entry, version=entry.version + 1)
         return entry is not None and not entry.is_unreadable
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
@@ -245,31 +245,31 @@ class PackStore:
                 key = bytes.fromhex(digest)
                 if self._entries.get(key) is entry:
                     del self._entries[key]
-                    self._packs[entry.pack].live_bytes -= _HEADER_BYTES + entry.size_bytes
+                    self._packs[entry.pack_id].live_bytes -= _HEADER_BYTES + entry.size_bytes
 
-    def reclaim(self) -> None:
+    def compact(self) -> None:
         """Compact all packs that are less than half live. Raises like ``put``."""
         with self._lock:
             packs = [pack for pack in self._packs.values() if pack.needs_compaction]
-            if self._packs.get(self._number) in packs:
+            if self._packs.get(self._active_id) in packs:
                 self.close()
         for pack in packs:
-            for batch in self._live_batches(pack.number):
+            for batch in self._live_batches(pack.pack_id):
                 self.put(self.read(batch), 0)  # use the headroom, or a full disk could never be compacted
             with self._lock:
                 if pack.live_bytes:  # some blobs were unreadable; the next call retries them
                     continue
-                del self._packs[pack.number]
-            for path in (self._index_path(pack.number), self._path(pack.number)):
+                del self._packs[pack.pack_id]
+            for path in (self._index_path(pack.pack_id), self._path(pack.pack_id)):
                 with suppress(FileNotFoundError):
                     self._fs.unlink(path)
 
-    def _live_batches(self, number: int) -> Iterator[list[str]]:
+    def _live_batches(self, pack_id: int) -> Iterator[list[str]]:
         """Yield the digests of a pack's live blobs, in batches of about ``COPY_BATCH_BYTES``."""
         batch: list[str] = []
         size_bytes = 0
         for digest, entry in self.entries():
-            if entry.pack != number:
+            if entry.pack_id != pack_id:
                 continue
             batch.append(digest)
             size_bytes += entry.size_bytes
@@ -299,22 +299,22 @@ class PackStore:
             if is_new:
                 self._fs.fsync_dir(self._directory)
         except OSError as error:
-            # The pack's on-disk state is unknown, so never write to it again. ``reclaim`` deletes it if it is empty.
+            # The pack's on-disk state is unknown, so never write to it again. ``compact`` deletes it if it is empty.
             self.close()
             raise write_error(f"storing {len(blobs)} small blobs", error) from error
         for (digest, blob), offset in zip(blobs.items(), offsets, strict=True):
-            self._add(bytes.fromhex(digest), PackEntry(self._number, self._offset + offset, len(blob)))
-            self._packs[self._number].written_bytes += _HEADER_BYTES + len(blob)
+            self._add(bytes.fromhex(digest), PackEntry(self._active_id, self._offset + offset, len(blob)))
+            self._packs[self._active_id].written_bytes += _HEADER_BYTES + len(blob)
         self._offset += len(data)
         if self._offset >= self._pack_bytes:
             self.close()
-            self._write_index(self._packs[self._number])
+            self._write_index(self._packs[self._active_id])
 
     def _create_pack(self) -> File:
-        self._number += 1
-        self._packs[self._number] = _Pack(self._number)
+        self._active_id += 1
+        self._packs[self._active_id] = _Pack(self._active_id)
         self._offset = 0
-        self._file = self._fs.create(self._path(self._number))
+        self._file = self._fs.create(self._path(self._active_id))
         return self._file
 
     def close(self) -> None:
@@ -327,32 +327,32 @@ class PackStore:
         size_bytes = _HEADER_BYTES + entry.size_bytes
         previous = self._entries.get(digest)
         if previous is not None:
-            self._packs[previous.pack].live_bytes -= _HEADER_BYTES + previous.size_bytes
+            self._packs[previous.pack_id].live_bytes -= _HEADER_BYTES + previous.size_bytes
         self._entries[digest] = entry
-        self._packs[entry.pack].live_bytes += size_bytes
+        self._packs[entry.pack_id].live_bytes += size_bytes
 
     # --- indexing and loading -----------------------------------------------------------------------------------
 
-    def _path(self, number: int) -> str:
-        return f"{self._directory}/{number:010}.pack"
+    def _path(self, pack_id: int) -> str:
+        return f"{self._directory}/{pack_id:010}.pack"
 
-    def _index_path(self, number: int) -> str:
-        return f"{self._directory}/{number:010}.index"
+    def _index_path(self, pack_id: int) -> str:
+        return f"{self._directory}/{pack_id:010}.index"
 
     def _write_index(self, pack: _Pack) -> None:
         """Write a closed pack's index. No fsync is needed, because startup can rebuild it by scanning the pack."""
-        rest = _INDEX_HEADER.pack(0, pack.written_bytes)[4:] + b"".join(
+        body = _INDEX_HEADER.pack(0, pack.written_bytes)[4:] + b"".join(
             _INDEX_ENTRY.pack(digest, entry.offset, entry.size_bytes)
             for digest, entry in self._entries.items()
-            if entry.pack == pack.number
+            if entry.pack_id == pack.pack_id
         )
-        path = self._index_path(pack.number)
+        path = self._index_path(pack.pack_id)
         try:
             if self._fs.exists(path):
                 self._fs.unlink(path)
             file = self._fs.create(path)
             try:
-                file.pwrite(crc32(rest).to_bytes(4, "little") + rest, 0)
+                file.pwrite(crc32(body).to_bytes(4, "little") + body, 0)
             finally:
                 file.close()
         except OSError as error:
@@ -368,46 +368,46 @@ class PackStore:
         packs = {int(match[1]) for match in matches if match[2] == "pack"}
         for match in matches:
             # The listing is sorted, so this ends up as the highest number. Pack numbers are never reused.
-            self._number = int(match[1])
-            if self._number not in packs and not self._read_only:
-                self._fs.unlink(self._index_path(self._number))
-        self._unloaded = sorted(packs)
+            self._active_id = int(match[1])
+            if self._active_id not in packs and not self._read_only:
+                self._fs.unlink(self._index_path(self._active_id))
+        self._unreadable_packs = sorted(packs)
         self._load_packs()
 
     def _load_packs(self) -> None:
-        for number in self._unloaded.copy():
+        for pack_id in self._unreadable_packs.copy():
             try:
-                self._load_pack(number)
+                self._load_pack(pack_id)
             except FileNotFoundError:
-                log.warning("%s is missing", self._path(number))
+                log.warning("%s is missing", self._path(pack_id))
             except OSError as error:
-                log.warning("cannot read %s; keeping it to retry later: %s", self._path(number), error)
+                log.warning("cannot read %s; keeping it to retry later: %s", self._path(pack_id), error)
                 continue
-            self._unloaded.remove(number)
+            self._unreadable_packs.remove(pack_id)
 
-    def _load_pack(self, number: int) -> None:
-        pack = _Pack(number)
+    def _load_pack(self, pack_id: int) -> None:
+        pack = _Pack(pack_id)
         needs_index = False
         try:
-            pack.written_bytes, entries = _decode_index(number, self._fs.read(self._index_path(number)))
+            pack.written_bytes, entries = _decode_index(pack_id, self._fs.read(self._index_path(pack_id)))
         except (OSError, StorageError):
-            entries = dict(_scan(number, self._fs.read(self._path(number))))
+            entries = dict(_scan(pack_id, self._fs.read(self._path(pack_id))))
             pack.written_bytes = sum(_HEADER_BYTES + entry.size_bytes for entry in entries.values())
             needs_index = not self._read_only
         if needs_index:
-            self._sync(number)
+            self._sync(pack_id)
         with self._lock:
-            self._packs[number] = pack
+            self._packs[pack_id] = pack
             for digest, entry in entries.items():
                 # The newest replica wins, because it may have replaced a corrupt one.
-                if self._entries.get(digest, entry).pack <= number:
+                if self._entries.get(digest, entry).pack_id <= pack_id:
                     self._add(digest, entry)
             if needs_index:
                 self._write_index(pack)
 
-    def _sync(self, number: int) -> None:
+    def _sync(self, pack_id: int) -> None:
         """Make a pack durable, in case an earlier process wrote it without syncing."""
-        file = self._fs.open(self._path(number))
+        file = self._fs.open(self._path(pack_id))
         try:
             file.sync()
         finally:
@@ -420,17 +420,17 @@ def _encode_header(digest: bytes, size_bytes: int) -> bytes:
     return header + crc32(header).to_bytes(4, "little")
 
 
-def _decode_index(number: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]]:
+def _decode_index(pack_id: int, data: bytes) -> tuple[int, dict[bytes, PackEntry]]:
     """Return a pack's written size and its entries. Raises ``StorageError`` if the index is corrupt."""
-    rest = memoryview(data)[4:]
-    if len(data) < _INDEX_HEADER.size or crc32(rest).to_bytes(4, "little") != data[:4]:
-        raise StorageError(f"the index of pack {number} is damaged")
+    body = memoryview(data)[4:]
+    if len(data) < _INDEX_HEADER.size or crc32(body).to_bytes(4, "little") != data[:4]:
+        raise StorageError(f"the index of pack {pack_id} is damaged")
     _, written_bytes = _INDEX_HEADER.unpack_from(data)
     entries = _INDEX_ENTRY.iter_unpack(memoryview(data)[_INDEX_HEADER.size :])
-    return written_bytes, {digest: PackEntry(number, offset, size) for digest, offset, size in entries}
+    return written_bytes, {digest: PackEntry(pack_id, offset, size) for digest, offset, size in entries}
 
 
-def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
+def _scan(pack_id: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
     """Yield every blob in a pack that matches its digest.
 
     After corruption, the scan resynchronizes at the next magic number. This can match a header embedded in another
@@ -449,7 +449,7 @@ def _scan(number: int, raw: bytes) -> Iterator[tuple[bytes, PackEntry]]:
             and end <= len(raw)
             and digest_of(view[start:end]) == digest.hex()
         ):
-            yield digest, PackEntry(number, start, size_bytes)
+            yield digest, PackEntry(pack_id, start, size_bytes)
             offset = raw.find(_MAGIC, end)
         else:
             offset = raw.find(_MAGIC, offset + 1)

@@ -18,18 +18,18 @@ class TransferTimeouts:
     """Timeouts for node-to-node transfers.
 
     Attributes:
-        hedge_s: if a write of small blobs stalls for this long, hedge it to another node. A paused node never responds.
+        hedge_delay_s: if a write of small blobs stalls for this long, hedge it to another node. A paused node never responds.
         stall_s: the same for a large blob, where an extra transfer would slow down the others. Readers also fail over
             to the next holder after this long.
         timeout_s: give up if no node has made progress for this long.
-        renew_s: how often to renew a finished replica while other transfers are in flight. Must be well below the grace
+        renew_interval_s: how often to renew a finished replica while other transfers are in flight. Must be well below the grace
             period for unrecorded replicas in ``raftd.node.blob_gc``.
     """
 
-    hedge_s: float = 1.0
+    hedge_delay_s: float = 1.0
     stall_s: float = 5.0
     timeout_s: float = 20.0
-    renew_s: float = 5.0
+    renew_interval_s: float = 5.0
 
 
 class QuorumWrite:
@@ -106,52 +106,52 @@ class QuorumWrite:
 
     def _poll_holders(self) -> set[str]:
         """Reap failed transfers, and return the nodes whose replicas have a valid lease."""
-        for name in [name for name, transfer in self._transfers.items() if transfer.task.done()]:
+        for node in [node for node, transfer in self._transfers.items() if transfer.task.done()]:
             try:
-                self._transfers.pop(name).task.result()
+                self._transfers.pop(node).task.result()
             except (RaftdError, OSError) as error:
-                self.failures[name] = str(error)
+                self.failures[node] = str(error)
                 if isinstance(error, DiskFull):
-                    self.full.add(name)
-        return {name for name in self._transfers if self._expires_at_s.get(name, 0.0) > self._now_s()}
+                    self.full.add(node)
+        return {node for node in self._transfers if self._expires_at_s.get(node, 0.0) > self._now_s()}
 
     def _active(self, within_s: float) -> set[str]:
-        return {name for name, transfer in self._transfers.items() if transfer.idle_s < within_s}
+        return {node for node, transfer in self._transfers.items() if transfer.idle_s < within_s}
 
     def _start_transfers(self, nodes: Collection[str], expected: set[str]) -> None:
         missing_count = quorum_size(nodes) - len(expected.intersection(nodes))
-        for name in [name for name in self._candidates if name in nodes][: max(0, missing_count)]:
-            self._candidates.remove(name)
-            self._transfers[name] = MonitoredTask(self._store_and_renew(name))
-            self._transfers[name].task.add_done_callback(lambda _: self._changed.set())
+        for node in [node for node in self._candidates if node in nodes][: max(0, missing_count)]:
+            self._candidates.remove(node)
+            self._transfers[node] = MonitoredTask(self._store_and_renew(node))
+            self._transfers[node].task.add_done_callback(lambda _: self._changed.set())
 
     async def _stop_surplus(
         self, holders: set[str], active: set[str], groups: Iterable[Collection[str]]
     ) -> None:
         """If a stalled transfer has resumed, cancel the one that is furthest behind, to free bandwidth."""
-        newest_first = [name for name in reversed(self._transfers) if name in active - holders]
-        victim = min(newest_first, key=lambda name: self._sent_bytes[name], default=None)
+        newest_first = [node for node in reversed(self._transfers) if node in active - holders]
+        victim = min(newest_first, key=lambda node: self._sent_bytes[node], default=None)
         if victim is not None and all(has_majority((holders | active) - {victim}, nodes) for nodes in groups):
             await self._transfers.pop(victim).stop()
             del self._sent_bytes[victim]
             self._expires_at_s.pop(victim, None)
             self._candidates.insert(0, victim)
 
-    async def _store_and_renew(self, name: str) -> None:
+    async def _store_and_renew(self, node: str) -> None:
         # The lease starts when the request is sent: this process may be paused before it sees the response.
         sent_s = self._now_s()
-        await self._store(name)
-        self._extend_lease(name, sent_s)
+        await self._store(node)
+        self._extend_lease(node, sent_s)
         while True:
-            await asyncio.sleep(sent_s + self._timeouts.renew_s - self._now_s())
+            await asyncio.sleep(sent_s + self._timeouts.renew_interval_s - self._now_s())
             sent_s = self._now_s()
             with suppress(Unavailable):  # repeated failures show up as a stall
-                await self._renew(name)
-                self._extend_lease(name, sent_s)
+                await self._renew(node)
+                self._extend_lease(node, sent_s)
 
-    def _extend_lease(self, name: str, sent_s: float) -> None:
+    def _extend_lease(self, node: str, sent_s: float) -> None:
         record_progress()
-        self._expires_at_s[name] = sent_s + 3 * self._timeouts.renew_s
+        self._expires_at_s[node] = sent_s + 3 * self._timeouts.renew_interval_s
         self._changed.set()
 
 

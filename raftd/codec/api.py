@@ -207,12 +207,12 @@ def decode_graph(graph: pb.Graph, created_ms: int) -> SubmitGraph:
         InvalidRequest: a task has no kind, or has its own request id or array.
     """
     tasks = []
-    for number, task in enumerate(graph.tasks):
+    for index, task in enumerate(graph.tasks):
         submission = task.submission
         if submission.request_id or submission.HasField("array"):
-            raise InvalidRequest(f"task {number} of the graph must not have its own request id or array")
+            raise InvalidRequest(f"task {index} of the graph must not have its own request id or array")
         if submission.replace:
-            raise InvalidRequest(f"task {number} of the graph cannot replace a schedule")
+            raise InvalidRequest(f"task {index} of the graph cannot replace a schedule")
         edges = tuple(map(_EDGE.from_message, task.after))
         tasks.append(GraphTask(_decode_spec(submission), edges, _decode_dependencies(submission.after)))
     digest = graph_digest(graph.name, tasks, graph.max_failures)
@@ -254,20 +254,20 @@ def decode_purge(request: pb.PurgeRequest, now_ms: int) -> Purge:
     if not request.ids and not by_age:
         raise InvalidRequest("a purge needs the ids of tasks and jobs, or the minimum age of ended tasks")
     return Purge(
-        task_ids=tuple(parse_id(name, "t") for name in request.ids if not name.startswith("j")),
-        job_ids=tuple(parse_id(name, "j") for name in request.ids if name.startswith("j")),
+        task_ids=tuple(parse_id(id_, "t") for id_ in request.ids if not id_.startswith("j")),
+        job_ids=tuple(parse_id(id_, "j") for id_ in request.ids if id_.startswith("j")),
         ended_before_ms=max(1, now_ms - request.older_than_ms) if by_age else 0,
         states=tuple(sorted(decode_states(request.states))),
     )
 
 
-def decode_states(numbers: Iterable[int]) -> frozenset[TaskState]:
+def decode_states(values: Iterable[int]) -> frozenset[TaskState]:
     """Decode a state filter. *Pending* includes prefetched tasks.
 
     Raises:
         InvalidRequest: an enum value is unknown.
     """
-    requested = set(numbers)
+    requested = set(values)
     states = frozenset(state for state in TaskState if state.public_state in requested)
     if requested != {state.public_state for state in states}:
         raise InvalidRequest(f"unknown task state among {sorted(requested)}")
@@ -293,11 +293,11 @@ def _decode_dependencies(dependencies: Iterable[pb.Dependency]) -> tuple[Depende
     )
 
 
-def _decode_condition(number: int) -> Condition:
+def _decode_condition(value: int) -> Condition:
     try:
-        return Condition(number or Condition.OK)
+        return Condition(value or Condition.OK)
     except ValueError:
-        raise InvalidRequest(f"unknown condition {number} of a dependency") from None
+        raise InvalidRequest(f"unknown condition {value} of a dependency") from None
 
 
 # --- to clients ------------------------------------------------------------------------------------------------------
@@ -330,7 +330,7 @@ def encode_purge_reply(reply: Reply) -> pb.PurgeResponse:
         raise TypeError(f"unexpected reply to a Purge: {reply!r}")
     return pb.PurgeResponse(
         purged_count=reply.count,
-        refused=[pb.PurgeReply(id=name, refusal=encode_rejection(reason)) for name, reason in reply.refused],
+        refused=[pb.PurgeReply(id=id_, refusal=encode_rejection(reason)) for id_, reason in reply.refused],
     )
 
 
@@ -423,8 +423,8 @@ def encode_attempt(attempt: Attempt, dates: Dates, *, reserved: bool = False) ->
 
 
 def _encode_dependency(dependency: Dependency) -> pb.Dependency:
-    name = job_name(dependency.target) if dependency.job else task_name(dependency.target)
-    return pb.Dependency(id=name, condition=pb.DependencyCondition.ValueType(dependency.condition))
+    target_id = job_name(dependency.target) if dependency.job else task_name(dependency.target)
+    return pb.Dependency(id=target_id, condition=pb.DependencyCondition.ValueType(dependency.condition))
 
 
 def encode_page(tasks: Iterable[Task], page_bytes: int, dates: Dates) -> tuple[list[pb.Task], bool]:

@@ -32,9 +32,9 @@ T = TypeVar("T")
 class UndecodableEntry(UnknownFormat):
     """An entry in a supported format that fails to decode. This indicates a bug in the node that wrote it."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, subject: str) -> None:
         super().__init__(
-            f"raftd {__version__} cannot read {what}",
+            f"raftd {__version__} cannot read {subject}",
             try_="upgrade this node to the version that the rest of the cluster runs",
         )
 
@@ -93,7 +93,7 @@ def _check_format(header: Header) -> None:
     check_format("an entry of the log", header.format, release_name(header.release))
 
 
-def registrations(data: bytes) -> Iterator[tuple[int, int]]:
+def iter_registrations(data: bytes) -> Iterator[tuple[int, int]]:
     """Yield the store id and incarnation of each node registration in an entry. Raises like ``decode_batch``."""
     for command in decode_batch(data).commands:
         if isinstance(command, RegisterNode):
@@ -112,7 +112,7 @@ def decode_genesis(data: bytes) -> Genesis:
     return record.genesis
 
 
-def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT) -> bytes:
+def encode_conf_change(changes: Sequence[MembershipChange], format_version: int = FORMAT) -> bytes:
     """Encode membership changes.
 
     Args:
@@ -123,9 +123,9 @@ def encode_conf_change(changes: Sequence[MembershipChange], number: int = FORMAT
             newer than the format.
     """
     _check_changes(changes)
-    check_compatible(changes, number)
+    check_compatible(changes, format_version)
     try:
-        return encode(_Changes(number, tuple(changes)))
+        return encode(_Changes(format_version, tuple(changes)))
     except OverflowError as error:
         raise ValueError(str(error)) from None
 
@@ -159,8 +159,8 @@ def _check_changes(changes: Sequence[MembershipChange]) -> None:
         raise ValueError("a membership change must change at least one member")
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes, what: str) -> Any:
+def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes, subject: str) -> Any:
     try:
         return decoder.decode(data)
     except msgspec.DecodeError:
-        raise UndecodableEntry(what) from None
+        raise UndecodableEntry(subject) from None

@@ -21,7 +21,7 @@ from raftd.raft.messages import (
 )
 from raftd.wire.proto_mapper import ProtoMapper
 
-ANNOUNCEMENT = ProtoMapper(InstallSnapshot, pb.InstallSnapshot)
+INSTALL_SNAPSHOT = ProtoMapper(InstallSnapshot, pb.InstallSnapshot)
 """Converts the message that precedes a snapshot's data."""
 
 _MAPPERS: dict[str, ProtoMapper[Any, Any]] = {

@@ -24,58 +24,58 @@ from raftd.scheduler.state.model import Settings
 
 _SETTING_NAMES = Settings.__struct_fields__
 
-DIRECTORY = Path(__file__).parent / "formats"
+SCHEMA_DIR = Path(__file__).parent / "formats"
 
 
 @cache
-def released_schema(number: int) -> Mapping[str, Sequence[str]]:
+def released_schema(version: int) -> Mapping[str, Sequence[str]]:
     """Return a released format's records and enums by name.
 
     Each field or value is described by a string that starts with its name and a space.
     """
-    schema: dict[str, list[str]] = json.loads((DIRECTORY / f"{number}.json").read_text(encoding="utf-8"))
+    schema: dict[str, list[str]] = json.loads((SCHEMA_DIR / f"{version}.json").read_text(encoding="utf-8"))
     return schema
 
 
-def check_compatible(commands: Sequence[object], number: int) -> None:
-    """Raise ``ValueError`` if a command uses a feature newer than format ``number``."""
-    if number < FORMAT and (newer := next(newer_features(commands, number), None)):
+def check_compatible(commands: Sequence[object], version: int) -> None:
+    """Raise ``ValueError`` if a command uses a feature newer than format ``version``."""
+    if version < FORMAT and (feature := next(newer_features(commands, version), None)):
         raise ValueError(
-            f"{newer} is newer than format {number}, which the cluster uses until all nodes have been upgraded"
+            f"{feature} is newer than format {version}, which the cluster uses until all nodes have been upgraded"
         )
 
 
-def newer_features(value: object, number: int) -> Iterator[str]:
-    """Yield the names of records, enum values and non-default fields in ``value`` that postdate format ``number``."""
+def newer_features(value: object, version: int) -> Iterator[str]:
+    """Yield the names of records, enum values and non-default fields in ``value`` that postdate format ``version``."""
     if isinstance(value, tuple):
         for part in value:
-            yield from newer_features(part, number)
+            yield from newer_features(part, version)
     elif isinstance(value, SetSettings):
-        known = _names(Settings, number)
+        names = _released_names(Settings, version)
         yield from (
-            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in known
+            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in names
         )
     elif isinstance(value, Enum):
-        if value.name not in _names(type(value), number):
+        if value.name not in _released_names(type(value), version):
             yield f"{type(value).__name__}.{value.name}"
     elif isinstance(value, Struct):
-        kind = type(value)
-        if kind.__name__ not in released_schema(number):
-            yield kind.__name__
+        cls = type(value)
+        if cls.__name__ not in released_schema(version):
+            yield cls.__name__
             return
-        for name in _names(kind, number):
-            yield from newer_features(getattr(value, name), number)
-        for name, default in _newer_fields(kind, number):
+        for name in _released_names(cls, version):
+            yield from newer_features(getattr(value, name), version)
+        for name, default in _newer_fields(cls, version):
             if getattr(value, name) != default:
-                yield f"{kind.__name__}.{name}"
+                yield f"{cls.__name__}.{name}"
 
 
 @cache
-def _names(kind: type, number: int) -> tuple[str, ...]:
-    return tuple(text.partition(" ")[0] for text in released_schema(number).get(kind.__name__, ()))
+def _released_names(cls: type, version: int) -> tuple[str, ...]:
+    return tuple(item.partition(" ")[0] for item in released_schema(version).get(cls.__name__, ()))
 
 
 @cache
-def _newer_fields(kind: type[Struct], number: int) -> tuple[tuple[str, object], ...]:
-    known = _names(kind, number)
-    return tuple((field.name, field.default) for field in fields(kind) if field.name not in known)
+def _newer_fields(cls: type[Struct], version: int) -> tuple[tuple[str, object], ...]:
+    names = _released_names(cls, version)
+    return tuple((field.name, field.default) for field in fields(cls) if field.name not in names)

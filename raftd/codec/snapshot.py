@@ -84,7 +84,7 @@ class Slice(Record):
     array_spec: int = 0
 
 
-_read_slice = msgspec.msgpack.Decoder(Slice).decode
+_decode_slice = msgspec.msgpack.Decoder(Slice).decode
 
 
 def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
@@ -96,7 +96,7 @@ def encode_snapshot(frozen: FrozenState) -> Iterator[bytes]:
     for jobs in _batches(chain.from_iterable(chunk.values() for chunk in frozen.jobs)):
         yield _frame(Slice(jobs=jobs))
     spec_ids: dict[TaskSpec, int] = {}
-    yield from _task_slices(frozen, spec_ids)
+    yield from _encode_tasks(frozen, spec_ids)
     requests = chain.from_iterable(chunk.items() for chunk in frozen.requests)
     for batch in _batches(unpack_request(key, data) for key, data in requests):
         yield _frame(Slice(requests=batch))
@@ -129,7 +129,7 @@ def _batches(records: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
         yield batch
 
 
-def _task_slices(frozen: FrozenState, spec_ids: dict[TaskSpec, int]) -> Iterator[bytes]:
+def _encode_tasks(frozen: FrozenState, spec_ids: dict[TaskSpec, int]) -> Iterator[bytes]:
     """Encode the tasks, deduplicating shared specs and recording their keys in ``spec_ids``."""
     specs: list[tuple[int, TaskSpec]] = []
     tasks: list[StoredTask] = []
@@ -171,17 +171,17 @@ def decode_snapshot(chunks: Iterable[bytes]) -> State:
 
 def decode_frozen(chunks: Iterable[bytes]) -> FrozenState:
     """Like ``decode_snapshot``, but leave the task records encoded and build no indexes."""
-    frames = _frames(chunks)
+    frames = _split_frames(chunks)
     check_format("a snapshot", *_read_format(next(frames, b"")))
     reader = _Reader()
     for frame in frames:
         if reader.counts is not None:
             raise _corruption_error("there is data after its end")
         try:
-            reader.add(_read_slice(frame))
+            reader.add(_decode_slice(frame))
         except msgspec.DecodeError as error:
             raise _corruption_error(f"a part of it cannot be decoded: {error}") from None
-    return reader.frozen()
+    return reader.build()
 
 
 def _read_format(frame: bytes) -> tuple[int, str]:
@@ -236,7 +236,7 @@ class _Reader:
             raise _corruption_error(f"spec {spec_id} is missing")
         return spec
 
-    def frozen(self) -> FrozenState:
+    def build(self) -> FrozenState:
         head = self._head
         if head is None:
             raise _corruption_error("its head is missing")
@@ -260,7 +260,7 @@ class _Reader:
         )
 
 
-def _frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
     buffer = bytearray()
     for chunk in chunks:
         buffer += chunk

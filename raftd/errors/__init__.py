@@ -446,15 +446,15 @@ class VersionTooOld(UnknownFormat):
     code = "version_too_old"
 
 
-def _tree(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
+def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
     yield root
     for subclass in root.__subclasses__():
-        yield from _tree(subclass)
+        yield from _walk_subclasses(subclass)
 
 
 def from_code(code: str, message: str, try_: str = "") -> RaftdError:
     """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
-    for kind in _tree(RaftdError):
-        if kind.__module__ == __name__ and kind.code == code:
-            return kind(message, try_=try_)
+    for cls in _walk_subclasses(RaftdError):
+        if cls.__module__ == __name__ and cls.code == code:
+            return cls(message, try_=try_)
     return RaftdError(message, try_=try_)

@@ -73,7 +73,7 @@ def machine_metrics(data_dir: Path, blobs: LocalBlobs, certificate: bytes) -> It
     disk = shutil.disk_usage(data_dir)
     yield gauge("raftd_disk_size_bytes", "Size of the disk that has the data directory.", disk.total)
     yield gauge("raftd_disk_free_bytes", "Free space on the disk that has the data directory.", disk.free)
-    count, size_bytes = blobs.total()
+    count, size_bytes = blobs.usage()
     yield gauge("raftd_blobs", "Blobs on this node: inputs, results and files.", count)
     yield gauge("raftd_blob_bytes", "Size of all blobs on this node.", size_bytes)
     yield from certificate_metrics(certificate)

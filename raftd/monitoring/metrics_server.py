@@ -62,7 +62,7 @@ def histograms(name: str, help_text: str, label: str, values: Mapping[str, Histo
     """Return one histogram per label value. If ``label`` is empty, ``values`` must have a single entry."""
     metric = HistogramMetricFamily(name, help_text, labels=(label,) if label else ())
     for key, histogram in values.items():
-        limits = (*map(str, histogram.limits), "+Inf")
+        limits = (*map(str, histogram.bounds), "+Inf")
         buckets = list(zip(limits, accumulate(histogram.counts), strict=True))
         metric.add_metric((key,) if label else (), buckets, histogram.total)
     return metric

@@ -115,8 +115,8 @@ class BlobGarbageCollector:
 
     async def delete_files(self) -> None:
         """Delete unneeded blob files. Raises like ``collect``."""
-        unneeded = await self._filter_unneeded(self._local.disk.idle(self._unrecorded_ms))
-        idle = set(self._local.disk.idle(self._idle_ms) if unneeded else ())
+        unneeded = await self._filter_unneeded(self._local.disk.list_idle(self._unrecorded_ms))
+        idle = set(self._local.disk.list_idle(self._idle_ms) if unneeded else ())
         if garbage := [
             replica for replica in unneeded if replica in idle or self._member.state.blob(replica[0]) is None
         ]:
@@ -209,6 +209,6 @@ class WorkerGarbageCollector:
         """Delete the files marked idle by the last pass, once every attempt that was running then has finished."""
         running = self._running()
         if running.isdisjoint(self._readers):
-            garbage, self._idle, self._readers = self._idle, list(self._local.disk.idle(IDLE_MS)), running
+            garbage, self._idle, self._readers = self._idle, self._local.disk.list_idle(IDLE_MS), running
             if garbage:
                 await self._local.delete(garbage)

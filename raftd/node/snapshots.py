@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.config import NodeConfig
-from raftd.codec.entries import UndecodableEntry, decode_genesis, registrations
+from raftd.codec.entries import UndecodableEntry, decode_genesis, iter_registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
@@ -452,7 +452,7 @@ def registered_incarnations(entries: Iterable[Entry]) -> dict[NodeId, int]:
         if entry.type is EntryType.NORMAL and entry.data:
             # If such an entry is committed, applying it reports the error with its index.
             with suppress(UndecodableEntry):
-                for store_id, incarnation in registrations(entry.data):
+                for store_id, incarnation in iter_registrations(entry.data):
                     incarnations[store_id] = max(incarnation, incarnations.get(store_id, 0))
     return incarnations
 

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from zlib import crc32
 
-from raftd.codec.raft_messages import ANNOUNCEMENT, decode_message
+from raftd.codec.raft_messages import INSTALL_SNAPSHOT, decode_message
 from raftd.codec.state_digest import DIGEST
 from raftd.errors import DeadlinePassed, InvalidRequest, PeerUnreachable, StoreRemoved
 from raftd.node.snapshots import registered_incarnations
@@ -62,7 +62,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         # Capture the known start before the sender builds its headers from its data directory. A header without this
         # start then proves a stale directory, rather than a delayed message.
         known_start = self._latest_start(sender.node, sender.store_id)
-        await respond(context, pb.Receipt(known_start=known_start.number))
+        await respond(context, pb.Receipt(known_start=known_start.nonce))
         batches = _with_receipts(request_iterator, context)
         try:
             async for batch in batches:
@@ -190,7 +190,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         """Return a store's latest start, whether observed directly or registered in the log."""
         seen, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
         applied = node.incarnation if node is not None and node.store_id == store_id else 0
-        return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.number)
+        return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.nonce)
 
 
 async def _with_receipts(
@@ -212,7 +212,7 @@ def latest_start_response(
     """Build a ``GetLatestStart`` response."""
     rows = [pb.KnownMember(name=node.name, store_id=node.store_id, address=node.address) for node in members]
     return pb.LatestStartResponse(
-        incarnation=start.incarnation, start=start.number, members=rows, removed_stores=removed
+        incarnation=start.incarnation, start=start.nonce, members=rows, removed_stores=removed
     )
 
 
@@ -225,14 +225,14 @@ def _is_missing_start(header: pb.PeerHeader, start: Start) -> bool:
 
     Incarnations are compared as well, because the log does not record start numbers.
     """
-    return start.number not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
+    return start.nonce not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
 
 
 def _parse_announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:
     if not chunk.HasField("announcement"):
         raise InvalidRequest("the first chunk of a snapshot must have the announcement")
     try:
-        return ANNOUNCEMENT.from_message(chunk.announcement)
+        return INSTALL_SNAPSHOT.from_message(chunk.announcement)
     except ValueError as error:
         raise InvalidRequest(f"the members in a snapshot are invalid: {error}") from None
 

@@ -17,7 +17,7 @@ _LAST_BYTE = {_TABLE[1 << bit]: bit for bit in range(8)}
 """Maps the syndrome of an error in the last byte to the flipped bit."""
 
 
-def find_flipped_bit(message: bytes | memoryview, difference: int) -> int | None:
+def find_flipped_bit(message: bytes | memoryview, syndrome: int) -> int | None:
     """Return the position of the flipped bit, or None if this is not a single-bit error.
 
     Bit 0 is the least significant bit of the first byte.
@@ -27,8 +27,8 @@ def find_flipped_bit(message: bytes | memoryview, difference: int) -> int | None
         difference: the syndrome; must be nonzero.
     """
     for position in range(len(message) - 1, -1, -1):
-        if difference in _LAST_BYTE:
-            return 8 * position + _LAST_BYTE[difference]
-        low = _LOW_BYTES[difference >> 24]
-        difference = (difference ^ _TABLE[low]) << 8 | low
+        if syndrome in _LAST_BYTE:
+            return 8 * position + _LAST_BYTE[syndrome]
+        low = _LOW_BYTES[syndrome >> 24]
+        syndrome = (syndrome ^ _TABLE[low]) << 8 | low
     return None

@@ -55,11 +55,11 @@ from raftd.storage.identity import (
     Incarnation,
     check_condemned,
     check_identity,
-    find_inodes,
     is_copy,
     read_file,
     read_identity,
     read_incarnation,
+    read_inodes,
     replace_file,
     write_condemned,
     write_identity,
@@ -88,7 +88,7 @@ def init_directory(
     *,
     fs: FileSystem | None = None,
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
-    fill: Callable[[], None] = lambda: None,
+    populate: Callable[[], None] = lambda: None,
 ) -> None:
     """Durably create a store with its identity, incarnation and initial log.
 
@@ -104,7 +104,7 @@ def init_directory(
         fill: durably writes additional files, and must tolerate its own leftovers from a crash. If it raises, no store
             is created.
 
-    Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``, and whatever ``fill`` raises.
+    Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``, and whatever ``populate`` raises.
     """
     fs = fs or RealFileSystem()
     path = path.rstrip("/") or "/"
@@ -119,7 +119,7 @@ def init_directory(
             entries=entries,
             segment_bytes=segment_bytes,
         )
-        fill()
+        populate()
 
 
 @contextmanager
@@ -128,7 +128,7 @@ def _create_store(fs: FileSystem, path: str, identity: Identity) -> Iterator[Non
     try:
         make_directories(fs, path)
         check_empty(fs, path)
-        lock = take_lock(fs, path)
+        lock = acquire_lock(fs, path)
         try:
             check_empty(fs, path)
             if not fs.exists(f"{path}/{INITIALISING_FILE}"):
@@ -152,7 +152,7 @@ def _open_store(fs: FileSystem, path: str) -> Iterator[tuple[Lock, Identity]]:
         check_initialised(fs, path)
         read_identity(fs, path)  # reject unknown formats before locking modifies the directory
         with ExitStack() as cleanup:
-            lock = take_lock(fs, path)
+            lock = acquire_lock(fs, path)
             cleanup.callback(lock.release)
             check_initialised(fs, path)
             yield lock, read_identity(fs, path)
@@ -207,7 +207,7 @@ class OpenDirectory:
                     raise StorageFailed(f"marking {self.path} as stopped", error) from error
 
     def _write_incarnation(self, number: int, *, stopped: bool) -> None:
-        incarnation = Incarnation(number, find_inodes(self._fs, self.path), stopped)
+        incarnation = Incarnation(number, read_inodes(self._fs, self.path), stopped)
         write_incarnation(self._fs, self.path, self.identity.store_id, incarnation)
 
     def condemn(self, reason: str, code: str = "") -> None:
@@ -304,8 +304,8 @@ class DataDirectory(OpenDirectory):
             check_condemned(fs, path)
             if fs.exists(f"{path}/{INITIALISING_FILE}"):
                 fs.unlink(f"{path}/{INITIALISING_FILE}")
-            last = read_incarnation(fs, path, identity.store_id)
-            copied = is_copy(fs, path, identity, last, moved=moved)
+            saved = read_incarnation(fs, path, identity.store_id)
+            is_moved = is_copy(fs, path, identity, saved, moved=moved)
             # Verify the newest snapshot first, because opening the log may delete entries that it covers.
             snapshots = open_snapshots(fs, f"{path}/{SNAPSHOT_DIRECTORY}", identity.cluster_id)
             log, recovered = open_log(
@@ -319,11 +319,11 @@ class DataDirectory(OpenDirectory):
             with ExitStack() as cleanup:
                 cleanup.callback(log.close)
                 recovered = _reconcile(f"{path}/{LOG_DIRECTORY}", log, recovered, snapshots)
-                directory = cls(fs, path, lock, identity, last.number, log, recovered, snapshots)
+                directory = cls(fs, path, lock, identity, saved.number, log, recovered, snapshots)
                 if kept_entries is not None:
                     directory._compact(kept_entries, kept_bytes)
                 log.allocate_mark()
-                if copied:
+                if is_moved:
                     # Record no start, so that the copy remains unconfirmed if this process exits now.
                     directory.is_unconfirmed = True
                 else:
@@ -410,7 +410,7 @@ def make_directories(fs: FileSystem, path: str) -> None:
     fs.fsync_dir(parent)
 
 
-def take_lock(fs: FileSystem, path: str) -> Lock:
+def acquire_lock(fs: FileSystem, path: str) -> Lock:
     """Lock the directory. Raises ``DataDirectoryLocked``, ``NoFileLocks``, ``OSError``."""
     try:
         return fs.lock(f"{path}/{LOCK_FILE}")
@@ -516,9 +516,9 @@ class WorkerDirectory(OpenDirectory):
         with _open_store(fs, path) as (lock, identity):
             check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
             check_condemned(fs, path)
-            last = read_incarnation(fs, path, identity.store_id)
-            is_copy(fs, path, identity, last, moved=moved)
-            directory = cls(fs, path, lock, identity, last.number)
+            saved = read_incarnation(fs, path, identity.store_id)
+            is_copy(fs, path, identity, saved, moved=moved)
+            directory = cls(fs, path, lock, identity, saved.number)
             directory.next_incarnation()
         return directory
 

@@ -137,13 +137,13 @@ def read_incarnation(fs: FileSystem, directory: str, store_id: int) -> Incarnati
     inodes = fields.get("inodes")
     try:
         parsed = None if inodes is None else tuple(Inode(*map(int, inode)) for inode in inodes)
-        own = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
+        file_inode = Inode(*map(int, fields["own_inode"])) if "own_inode" in fields else None
     except (TypeError, ValueError) as error:
         raise CorruptStore(path, 0, f"invalid inodes: {error}") from error
-    return Incarnation(incarnation, parsed, fields.get("stopped") is True, own)
+    return Incarnation(incarnation, parsed, fields.get("stopped") is True, file_inode)
 
 
-def find_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
+def read_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
     """Return the inodes that distinguish this data directory from a copy. Raises ``OSError``.
 
     Neither is sufficient alone: all volume roots have the same inode, and hard-link backups preserve the identity
@@ -152,7 +152,7 @@ def find_inodes(fs: FileSystem, directory: str) -> tuple[Inode, ...]:
     return fs.inode(directory), fs.inode(f"{directory}/{IDENTITY_FILE}")
 
 
-def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnation, *, moved: bool) -> bool:
+def is_copy(fs: FileSystem, directory: str, identity: Identity, saved: Incarnation, *, moved: bool) -> bool:
     """Return False for the directory in which the store last ran, and True for an acceptable copy of it.
 
     Args:
@@ -164,17 +164,17 @@ def is_copy(fs: FileSystem, directory: str, identity: Identity, last: Incarnatio
         CopiedDirectory: the directory is a copy that must not be used.
         OSError: the inodes cannot be read.
     """
-    if last.inodes is None:
+    if saved.inodes is None:
         return False
-    inodes = find_inodes(fs, directory)
-    is_restored = last.own_inode and not _same_inode(
-        last.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}")
+    inodes = read_inodes(fs, directory)
+    is_restored = saved.own_inode and not _same_inode(
+        saved.own_inode, fs.inode(f"{directory}/{INCARNATION_FILE}")
     )
-    if len(inodes) == len(last.inodes) and all(map(_same_inode, inodes, last.inodes)) and not is_restored:
+    if len(inodes) == len(saved.inodes) and all(map(_same_inode, inodes, saved.inodes)) and not is_restored:
         return False
-    if not (moved and last.stopped):
+    if not (moved and saved.stopped):
         store = f"node {identity.name}, store {identity.store_id:016x}"
-        raise CopiedDirectory(directory, store, stopped=last.stopped)
+        raise CopiedDirectory(directory, store, stopped=saved.stopped)
     return True
 
 

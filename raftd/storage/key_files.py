@@ -66,10 +66,10 @@ def read_trusted(directory: str) -> bytes:
 
 def _read(path: Path, *, signing: bool) -> bytes:
     try:
-        check_pem(text := read_small(path), signing=signing)
+        check_pem(pem := read_small(path), signing=signing)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
         raise ConfigError(
             f"cannot read {path}: {reason}", "start the node with an empty data directory"
         ) from None
-    return text
+    return pem

@@ -118,14 +118,14 @@ class LogScan:
         previous: the end of the previous segment, if the last one is empty. A crash during rollover may have left it
             unsealed.
         segments: (path, first index) of every segment, in order.
-        replaced: the number of leading segments that an installed snapshot has made obsolete.
+        obsolete_count: the number of leading segments that an installed snapshot has made obsolete.
     """
 
     recovered: RecoveredLog
     tail: Tail
     previous: Tail | None
     segments: list[tuple[str, int]]
-    replaced: int
+    obsolete_count: int
 
 
 @dataclass(slots=True)
@@ -143,7 +143,7 @@ class Replay:
     entries: list[Entry] = field(default_factory=list)
     skipped_to: int = 0
     """The index of the last skipped entry; 0 if no entries are being skipped."""
-    replaced: bool = False
+    was_reset: bool = False
     """Set when a record installs a snapshot, which supersedes everything before it."""
 
     def next_index(self) -> int:
@@ -153,7 +153,7 @@ class Replay:
     def apply(self, record: WalRecord) -> None:
         """Apply a record. An entry at an existing index truncates the log from that index."""
         if record.base is not None:
-            self.base, self.entries, self.skipped_to, self.replaced = record.base, [], 0, True
+            self.base, self.entries, self.skipped_to, self.was_reset = record.base, [], 0, True
         for entry in record.entries:
             if entry.index != self.next_index():
                 self._truncate(entry)
@@ -181,13 +181,13 @@ class Replay:
             self.base = (entry.index, entry.term)
             self.skipped_to = 0
 
-    def _set_hard_state(self, new: HardState) -> None:
-        old = self.hard_state
-        if old is not None and (new.term < old.term or new.commit < old.commit):
+    def _set_hard_state(self, state: HardState) -> None:
+        previous = self.hard_state
+        if previous is not None and (state.term < previous.term or state.commit < previous.commit):
             raise ValueError("a hard state with a lower term or commit than before")
-        if old is not None and new.term == old.term and old.vote not in (0, new.vote):
-            raise ValueError(f"a second vote in term {new.term}")
-        self.hard_state = new
+        if previous is not None and state.term == previous.term and previous.vote not in (0, state.vote):
+            raise ValueError(f"a second vote in term {state.term}")
+        self.hard_state = state
 
     def finish(self) -> HardState:
         """Validate the hard state against the entries, and return it."""
@@ -208,15 +208,15 @@ class Replay:
 
 def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) -> LogScan:
     """Read and verify the whole log. Raises ``CorruptStore``, ``OSError``."""
-    first, paths = _segment_paths(fs, directory)
+    first_sequence, paths = _segment_paths(fs, directory)
     replay = Replay()
     previous: Tail | None = None
     sealed_chain: int | None = 0
     torn: TornTail | None = None
     tail: Tail | None = None
     segments: list[tuple[str, int]] = []
-    replaced = 0
-    for sequence, path in enumerate(paths, first):
+    obsolete_count = 0
+    for sequence, path in enumerate(paths, first_sequence):
         raw = fs.read(path)
         header, chain = _check_header(path, raw, cluster_id, store_id, sequence)
         is_last = path == paths[-1]
@@ -238,8 +238,8 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
             raise CorruptStore(path, 0, "a segment that does not continue the previous one")
         segments.append((path, header.first_index))
         tail, sealed_chain, torn = _read_segment(path, raw, header, chain, replay, is_last)
-        if replay.replaced:
-            replaced, replay.replaced = len(segments) - 1, False
+        if replay.was_reset:
+            obsolete_count, replay.was_reset = len(segments) - 1, False
     assert tail is not None
     if sealed_chain is not None:
         raise CorruptStore(
@@ -250,7 +250,7 @@ def scan_log(fs: FileSystem, directory: str, *, cluster_id: int, store_id: int) 
     except ValueError as error:
         raise CorruptStore(tail.file, tail.offset, str(error)) from error
     recovered = RecoveredLog(hard_state, replay.entries, torn, *replay.base)
-    return LogScan(recovered, tail, previous, segments, replaced)
+    return LogScan(recovered, tail, previous, segments, obsolete_count)
 
 
 def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
@@ -258,12 +258,12 @@ def _segment_paths(fs: FileSystem, directory: str) -> tuple[int, list[str]]:
     names = sorted(name for name in fs.listdir(directory) if parse_segment_name(name))
     if not names:
         raise CorruptStore(directory, 0, "no segment in the log directory of an initialised store")
-    numbers = [parsed[0] for name in names if (parsed := parse_segment_name(name)) is not None]
-    for sequence, (name, number) in enumerate(zip(names, numbers, strict=True), numbers[0]):
+    sequences = [parsed[0] for name in names if (parsed := parse_segment_name(name)) is not None]
+    for sequence, (name, number) in enumerate(zip(names, sequences, strict=True), sequences[0]):
         if number != sequence:
             detail = f"a segment is missing or duplicated: this should be number {sequence}"
             raise CorruptStore(f"{directory}/{name}", 0, detail)
-    return numbers[0], [f"{directory}/{name}" for name in names]
+    return sequences[0], [f"{directory}/{name}" for name in names]
 
 
 def _check_header(

@@ -286,18 +286,18 @@ def correct_record(raw: bytes, offset: int, chain: int) -> bytes | None:
                 return flip_bit(raw, 8 * offset + bit)
         return None
     record = memoryview(raw)[offset + 4 : offset + sectors_for(length) * SECTOR_BYTES]
-    difference = record_crc ^ crc32(record, chain)
-    if difference.bit_count() == 1:  # the flipped bit is in the stored checksum itself
-        return flip_bit(raw, 8 * offset + difference.bit_length() - 1)
-    flipped = find_flipped_bit(record, difference) if difference else None
+    syndrome = record_crc ^ crc32(record, chain)
+    if syndrome.bit_count() == 1:  # the flipped bit is in the stored checksum itself
+        return flip_bit(raw, 8 * offset + syndrome.bit_length() - 1)
+    flipped = find_flipped_bit(record, syndrome) if syndrome else None
     return None if flipped is None else flip_bit(raw, 8 * (offset + 4) + flipped)
 
 
 def flip_bit(raw: bytes, bit: int) -> bytes:
     """Return a copy with one bit flipped. Bit 0 is the least significant bit of the first byte."""
-    changed = bytearray(raw)
-    changed[bit // 8] ^= 1 << bit % 8
-    return bytes(changed)
+    buffer = bytearray(raw)
+    buffer[bit // 8] ^= 1 << bit % 8
+    return bytes(buffer)
 
 
 def is_zero_from(raw: bytes, offset: int) -> bool:
@@ -415,10 +415,10 @@ def decode_header(raw: bytes) -> tuple[SegmentHeader, int]:
     chain = crc32(sector[:-4])
     if chain != int.from_bytes(sector[-4:], "little"):
         raise ValueError("a segment header with a wrong checksum")
-    magic, version, previous_chain, *numbers = _SEGMENT_HEADER.unpack_from(sector)
+    magic, version, previous_chain, *fields = _SEGMENT_HEADER.unpack_from(sector)
     if magic != MAGIC or version != SEGMENT_FORMAT:
         raise ValueError(f"a segment of format {version}, which this build does not know")
-    cluster_id, store_id, sequence, first_index, size, previous_term = numbers
+    cluster_id, store_id, sequence, first_index, size, previous_term = fields
     return (
         SegmentHeader(cluster_id, store_id, sequence, first_index, size, previous_chain, previous_term),
         chain,
@@ -427,11 +427,11 @@ def decode_header(raw: bytes) -> tuple[SegmentHeader, int]:
 
 def correct_header(raw: bytes) -> bytes | None:
     """Return the segment with a single-bit error in its header corrected, or None if there is no such error."""
-    checked, stored = raw[: SECTOR_BYTES - 4], int.from_bytes(raw[SECTOR_BYTES - 4 : SECTOR_BYTES], "little")
-    difference = stored ^ crc32(checked)
-    if difference.bit_count() == 1:
-        return flip_bit(raw, 8 * (SECTOR_BYTES - 4) + difference.bit_length() - 1)
-    bit = find_flipped_bit(checked, difference) if difference else None
+    body, stored_crc = raw[: SECTOR_BYTES - 4], int.from_bytes(raw[SECTOR_BYTES - 4 : SECTOR_BYTES], "little")
+    syndrome = stored_crc ^ crc32(body)
+    if syndrome.bit_count() == 1:
+        return flip_bit(raw, 8 * (SECTOR_BYTES - 4) + syndrome.bit_length() - 1)
+    bit = find_flipped_bit(body, syndrome) if syndrome else None
     return None if bit is None else flip_bit(raw, bit)
 
 
@@ -476,19 +476,19 @@ class SegmentAllocator:
         """Create the file early and keep it open, so that rollover survives file descriptor exhaustion."""
         self._file = self._fs.create(self._temp)
 
-    def zero_slice(self, size_bytes: int) -> None:
+    def zero_fill_step(self, size_bytes: int) -> None:
         """Write and sync up to ``ZERO_FILL_BYTES`` of zeros, without growing the file beyond ``size_bytes``.
 
         Writes nothing unless the whole segment fits on the disk. A partial file would consume the space needed for a
         snapshot, without which old segments cannot be deleted.
         """
-        missing = size_bytes - self.zeroed_bytes
-        if missing > self._fs.available_bytes(self._directory):
+        remaining_bytes = size_bytes - self.zeroed_bytes
+        if remaining_bytes > self._fs.available_bytes(self._directory):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._temp)
         if self._file is None:
             self.open()
         assert self._file is not None, "opened"
-        length = min(ZERO_FILL_BYTES, missing)
+        length = min(ZERO_FILL_BYTES, remaining_bytes)
         if length > 0:
             self._file.pwrite(bytes(length), self.zeroed_bytes)
             self._file.sync()
@@ -497,7 +497,7 @@ class SegmentAllocator:
     def prepare(self, size_bytes: int) -> None:
         """Zero-fill and sync the file up to this size, creating it if necessary."""
         while self._file is None or self.zeroed_bytes < size_bytes:
-            self.zero_slice(size_bytes)
+            self.zero_fill_step(size_bytes)
 
     def finalize(self, header: SegmentHeader, first_record: bytes = b"") -> None:
         """Write the header and rename the file into place. Until this returns, the file can be discarded.

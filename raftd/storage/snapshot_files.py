@@ -152,22 +152,22 @@ class SnapshotReader:
         self._buffer = b""
         self._size_bytes = 0
         self._at_eof = False
-        fixed = self._read_exact(_HEADER.size, 0, "a header")
-        magic, version, cluster, index, term, received, *counts = _HEADER.unpack(fixed)
+        header = self._read_exact(_HEADER.size, 0, "a header")
+        magic, version, cluster, index, term, received, *counts = _HEADER.unpack(header)
         if magic != MAGIC or version != FORMAT_VERSION:
             raise CorruptStore(path, 0, f"a snapshot of format {version}, which this build does not know")
         if sum(counts) > _MAX_STORES:
             raise CorruptStore(path, 0, "a header with too many store ids")
-        stores = self._read_exact(8 * sum(counts), _HEADER.size, "a header")
-        self._offset = _HEADER.size + len(stores)
+        store_ids = self._read_exact(8 * sum(counts), _HEADER.size, "a header")
+        self._offset = _HEADER.size + len(store_ids)
         (crc,) = _CRC.unpack(self._read_exact(_CRC.size, self._offset, "a header"))
         self._offset += _CRC.size
-        self._chain = crc32(fixed + stores)
+        self._chain = crc32(header + store_ids)
         if crc != self._chain:
             raise CorruptStore(path, 0, "a snapshot header with a wrong checksum")
         if cluster != cluster_id:
             raise CorruptStore(path, 0, f"a snapshot of cluster {cluster:016x}, not {cluster_id:016x}")
-        ids = struct.unpack(f"<{sum(counts)}Q", stores)
+        ids = struct.unpack(f"<{sum(counts)}Q", store_ids)
         voters, learners = ids[: counts[0]], ids[counts[0] : counts[0] + counts[1]]
         try:
             configuration = Configuration(voters, learners, ids[counts[0] + counts[1] :])
@@ -243,7 +243,7 @@ class SnapshotStore:
         self._lock = threading.Lock()
         self._newest: Snapshot | None = None
         self._newest_received = False
-        self._count = 0
+        self._temp_counter = 0
 
     @property
     def newest(self) -> Snapshot | None:
@@ -270,8 +270,8 @@ class SnapshotStore:
         Raises ``StorageFull``, ``StorageFailed``. Neither is fatal here, because the log does not depend on the file.
         """
         with self._lock:
-            self._count += 1
-            path = f"{self._directory}/{self._count:08x}{TEMP_SUFFIX}"
+            self._temp_counter += 1
+            path = f"{self._directory}/{self._temp_counter:08x}{TEMP_SUFFIX}"
         return SnapshotWriter(self, path, Snapshot(index, term, configuration), received)
 
     def publish(self, writer: SnapshotWriter) -> Snapshot:
@@ -372,8 +372,8 @@ def open_snapshot(fs: FileSystem, path: str, cluster_id: int) -> SnapshotReader:
 def _encode_header(cluster_id: int, metadata: Snapshot, received: bool) -> bytes:
     configuration = metadata.configuration
     groups = (configuration.voters, configuration.learners, configuration.outgoing)
-    fixed = _HEADER.pack(
+    header = _HEADER.pack(
         MAGIC, FORMAT_VERSION, cluster_id, metadata.index, metadata.term, received, *map(len, groups)
     )
-    stores = [store for group in groups for store in group]
-    return fixed + struct.pack(f"<{len(stores)}Q", *stores)
+    store_ids = [store for group in groups for store in group]
+    return header + struct.pack(f"<{len(store_ids)}Q", *store_ids)

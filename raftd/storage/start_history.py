@@ -28,7 +28,7 @@ class Start(NamedTuple):
     """
 
     incarnation: int = 0
-    number: int = 0
+    nonce: int = 0
 
 
 class StartHistory:
@@ -50,24 +50,24 @@ class StartHistory:
         self._directory = directory
         self._incarnation = incarnation
         self._incarnations = self._read(STARTS_FILE, "starts")
-        self._numbers = self._read(STARTS_FILE, "numbers")
+        self._nonces = self._read(STARTS_FILE, "numbers")
         # Ignore starts with a higher incarnation. Either they crashed before sending anything, or a copy without this
         # file was restored over the directory, and they do not match the other files.
-        own = self._read(OWN_STARTS_FILE, "starts")
-        self.own = {number: first for number, first in own.items() if first <= incarnation}
+        starts = self._read(OWN_STARTS_FILE, "starts")
+        self.own_nonces = {nonce: first for nonce, first in starts.items() if first <= incarnation}
 
-    def record_start(self, number: int) -> None:
+    def record_start(self, nonce: int) -> None:
         """Persist a start of this store. Call this before writing its incarnation. Raises ``StorageFailed``."""
-        self.own[number] = self._incarnation + 1
-        self._write(OWN_STARTS_FILE, starts=self.own)
+        self.own_nonces[nonce] = self._incarnation + 1
+        self._write(OWN_STARTS_FILE, starts=self.own_nonces)
 
-    def predates(self, known: Start) -> bool:
+    def predates(self, seen: Start) -> bool:
         """Return whether this directory is older than a start that a peer has seen. Call before ``record_start``."""
-        return known.incarnation > self._incarnation or (known.number != 0 and known.number not in self.own)
+        return seen.incarnation > self._incarnation or seen.nonce not in (0, *self.own_nonces)
 
     def latest(self, store_id: int) -> Start:
         """Return the latest known start of another store."""
-        return Start(self._incarnations.get(store_id, 0), self._numbers.get(store_id, 0))
+        return Start(self._incarnations.get(store_id, 0), self._nonces.get(store_id, 0))
 
     def record(self, store_id: int, start: Start) -> None:
         """Persist another store's latest start. Blocks on disk I/O only if it has changed.
@@ -78,9 +78,9 @@ class StartHistory:
         if start == self.latest(store_id):
             return
         incarnations = {**self._incarnations, store_id: start.incarnation}
-        numbers = {**self._numbers, store_id: start.number}
-        self._write(STARTS_FILE, starts=incarnations, numbers=numbers)
-        self._incarnations, self._numbers = incarnations, numbers
+        nonces = {**self._nonces, store_id: start.nonce}
+        self._write(STARTS_FILE, starts=incarnations, numbers=nonces)
+        self._incarnations, self._nonces = incarnations, nonces
 
     def _read(self, name: str, table: str) -> dict[int, int]:
         path = f"{self._directory}/{name}"

@@ -189,7 +189,7 @@ class Wal:
         self._header = tail.header
         self._file = file
         self._offset = tail.offset
-        self._number = tail.number
+        self._record_no = tail.number
         self._chain = tail.chain
         self._base_index = recovered.base_index
         self._last_index = recovered.last_index
@@ -262,9 +262,9 @@ class Wal:
         try:
             self._append(hard_state, entries, base)
         except StorageFull:
-            previous = len(self._segments)
+            segment_count = len(self._segments)
             self.compact(snapshot.index)
-            if len(self._segments) == previous:
+            if len(self._segments) == segment_count:
                 raise
             self._append(hard_state, entries, base)
         self._remove_segments(len(self._segments) - 1)
@@ -318,7 +318,7 @@ class Wal:
         if count:
             self._base_index = max(self._base_index, self._segments[0][1] - 1)
 
-    def remove_replaced(self, count: int) -> None:
+    def remove_obsolete(self, count: int) -> None:
         """Delete the first ``count`` segments, which a snapshot has superseded. Raises ``StorageFailed``."""
         self._remove_segments(count)
 
@@ -335,7 +335,7 @@ class Wal:
         if self._deferred is not None:
             self.append(None, (), sync=True)
 
-    def prepare_next(self) -> bool:
+    def preallocate_step(self) -> bool:
         """Perform one step of preallocating the next segment. Return whether there was any work to do.
 
         The storage thread calls this when idle. The file is created right after a rollover, and zero-filled at a pace
@@ -352,7 +352,7 @@ class Wal:
         if self._allocator.zeroed_bytes >= target or 4 * self._offset < self._header.size_bytes:
             return False
         try:
-            self._allocator.zero_slice(self._segment_bytes)
+            self._allocator.zero_fill_step(self._segment_bytes)
         except OSError as error:
             raise self._allocation_error("preallocating the next log segment", error) from error
         return True
@@ -399,34 +399,34 @@ class Wal:
     def _write(self, hard_state: HardState | None, entries: Sequence[Entry], base: Base | None) -> None:
         has_records = self._offset > SECTOR_BYTES
         body, count = encode_items(self._hard_state_to_write(hard_state, has_records), entries, base)
-        needed = sectors_for(len(body)) * SECTOR_BYTES
+        record_bytes = sectors_for(len(body)) * SECTOR_BYTES
         if (
             has_records and base is not None
-        ) or self._offset + needed + SECTOR_BYTES > self._header.size_bytes:
+        ) or self._offset + record_bytes + SECTOR_BYTES > self._header.size_bytes:
             body, count = encode_items(self._hard_state_to_write(hard_state, False), entries, base)
             self._roll(_size_for(sectors_for(len(body)) * SECTOR_BYTES, self._segment_bytes))
         record, chain = encode_record(
-            RecordKind.ITEMS, body, count, number=self._number, offset=self._offset, chain=self._chain
+            RecordKind.ITEMS, body, count, number=self._record_no, offset=self._offset, chain=self._chain
         )
         self._file.pwrite(record, self._offset)
         self._file.sync()
         self._offset += len(record)
-        self._number += 1
+        self._record_no += 1
         self._chain = chain
         self.bytes_written += len(record)
 
-    def _hard_state_to_write(self, new: HardState | None, has_records: bool) -> HardState | None:
+    def _hard_state_to_write(self, update: HardState | None, has_records: bool) -> HardState | None:
         """Return the hard state for the next record, if any. A segment's first record always has one."""
-        return self._hard_state if new is None and not has_records else new
+        return self._hard_state if update is None and not has_records else update
 
     def _roll(self, size: int) -> None:
         """Seal the active segment and roll over to the next."""
-        seal, seal_chain = encode_seal(number=self._number, offset=self._offset, chain=self._chain)
-        old = self._header
+        seal, seal_chain = encode_seal(number=self._record_no, offset=self._offset, chain=self._chain)
+        old_header = self._header
         header = SegmentHeader(
-            old.cluster_id,
-            old.store_id,
-            old.sequence + 1,
+            old_header.cluster_id,
+            old_header.store_id,
+            old_header.sequence + 1,
             self._last_index + 1,
             size,
             seal_chain,
@@ -441,7 +441,7 @@ class Wal:
         self._file.sync()
         self._file.close()
         self._allocator = SegmentAllocator(self._fs, self._directory)
-        self._header, self._file, self._offset, self._number, self._chain = (
+        self._header, self._file, self._offset, self._record_no, self._chain = (
             header,
             file,
             SECTOR_BYTES,
@@ -506,17 +506,17 @@ def open_log(
             fs.unlink(f"{directory}/{TEMP_NAME}")
         fs.fsync_dir(directory)
         scan = scan_log(fs, directory, cluster_id=cluster_id, store_id=store_id)
-        check_end(directory, scan, read_mark(fs, mark_path))
+        check_end_mark(directory, scan, read_mark(fs, mark_path))
         file = _repair_tail(fs, scan)
         mark = EndMark(fs, mark_path)
     except OSError as error:
         raise StorageFailed(f"opening the log in {directory}", error) from error
     wal = Wal(fs, directory, scan, file, segment_bytes, mark)
-    wal.remove_replaced(scan.replaced)
+    wal.remove_obsolete(scan.obsolete_count)
     return wal, scan.recovered
 
 
-def check_end(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
+def check_end_mark(directory: str, scan: LogScan, mark: LogEnd | None) -> None:
     """Raise ``LostEntries`` if the log ends before its end mark."""
     tail, last_index = scan.tail, scan.recovered.last_index
     if mark is not None and LogEnd(tail.header.sequence, tail.offset, last_index) < mark:

@@ -60,7 +60,7 @@ class DurableLog(Protocol):
     def flush(self) -> None:
         """Write the deferred commit index, if any."""
 
-    def prepare_next(self) -> bool:
+    def preallocate_step(self) -> bool:
         """Perform one step of preallocating the next segment. Return whether there was any work to do."""
 
     def close(self) -> None:
@@ -90,7 +90,7 @@ class StorageMetrics:
 
 @dataclass(slots=True)
 class _Submission:
-    number: int
+    ready_number: int
     hard_state: HardState | None
     entries: Sequence[Entry]
     must_sync: bool
@@ -138,8 +138,8 @@ class StorageThread:
         self._on_full = on_full
         self._clock = clock
         self._full_retry_s = full_retry_s
-        self._full = False
-        self._next_check_s = 0.0
+        self._disk_full = False
+        self._next_probe_s = 0.0
         self._queue: SimpleQueue[_Item] = SimpleQueue()
         self._requeued: list[_Item] = []
         """A stack of dequeued items that were postponed because the disk was full or they need their own group."""
@@ -149,8 +149,8 @@ class StorageThread:
         self._thread = threading.Thread(target=self._run, name="storage", daemon=True)
         self._submitted = 0
         self._completed = 0
-        self._groups = 0
-        self._last_s = self._max_s = 0.0
+        self._group_count = 0
+        self._fsync_last_s = self._fsync_max_s = 0.0
         self.fsyncs_s = Histogram(LATENCY_BUCKETS_S)
         self._closing = False
 
@@ -160,7 +160,7 @@ class StorageThread:
 
     def submit(
         self,
-        number: int,
+        ready_number: int,
         hard_state: HardState | None,
         entries: Sequence[Entry],
         must_sync: bool,
@@ -181,7 +181,7 @@ class StorageThread:
             raise RuntimeError("the storage thread is closed")
         self._submitted += 1
         self._queue.put(
-            _Submission(number, hard_state, entries, must_sync or bool(entries), install, acknowledges)
+            _Submission(ready_number, hard_state, entries, must_sync or bool(entries), install, acknowledges)
         )
 
     def compact(self, index: int) -> None:
@@ -213,11 +213,11 @@ class StorageThread:
         """Return the current metrics. Thread-safe."""
         return StorageMetrics(
             queue_depth=self._submitted - self._completed,
-            group_count=self._groups,
+            group_count=self._group_count,
             submission_count=self._completed,
             bytes_written=self._log.bytes_written,
-            fsync_last_ms=self._last_s * 1000,
-            fsync_max_ms=self._max_s * 1000,
+            fsync_last_ms=self._fsync_last_s * 1000,
+            fsync_max_ms=self._fsync_max_s * 1000,
         )
 
     def _run(self) -> None:
@@ -242,7 +242,7 @@ class StorageThread:
             return first
         group = [first]
         size = 0
-        while first.install is None and not self._full:
+        while first.install is None and not self._disk_full:
             size += sum(map(entry_bytes, group[-1].entries))
             if size >= MAX_GROUP_BYTES:
                 return group
@@ -262,8 +262,8 @@ class StorageThread:
         return bool(self._requeued) or not self._queue.empty()
 
     def _wait(self) -> _Item:
-        while self._full:
-            wait_s = self._next_check_s - self._clock()
+        while self._disk_full:
+            wait_s = self._next_probe_s - self._clock()
             if wait_s <= 0:
                 self._probe_space()
                 continue
@@ -272,7 +272,7 @@ class StorageThread:
             except Empty:
                 continue
         try:
-            while self._log.prepare_next():
+            while self._log.preallocate_step():
                 try:
                     return self._queue.get_nowait()
                 except Empty:
@@ -289,7 +289,7 @@ class StorageThread:
         return self._queue.get()
 
     def _probe_space(self) -> None:
-        self._next_check_s = self._clock() + self._full_retry_s
+        self._next_probe_s = self._clock() + self._full_retry_s
         try:
             self._log.preallocate()
         except StorageFull:
@@ -297,9 +297,9 @@ class StorageThread:
         self._set_full(False)
 
     def _set_full(self, full: bool) -> None:
-        if full != self._full:
-            self._full = full
-            self._next_check_s = self._clock() + self._full_retry_s
+        if full != self._disk_full:
+            self._disk_full = full
+            self._next_probe_s = self._clock() + self._full_retry_s
             self._on_full(full)
 
     def _flush(self) -> bool:
@@ -313,14 +313,14 @@ class StorageThread:
 
     def _write_or_requeue(self, group: list[_Submission] | _Compaction) -> bool:
         """Write the group, or requeue it if the disk is full. Return False if the caller must back off."""
-        if self._full:
+        if self._disk_full:
             # Compact out of order: the compaction may be queued behind the submissions that need the space.
             self._log.compact(self._compact_index)
         try:
             self._write(group)
         except StorageFull:
             assert isinstance(group, list), "a compaction needs no room"
-            was_full = self._full
+            was_full = self._disk_full
             self._set_full(True)
             self._requeued.extend(reversed(group))
             return not was_full
@@ -337,22 +337,22 @@ class StorageThread:
         for submission in group:
             hard_state = submission.hard_state if submission.hard_state is not None else hard_state
         sync = any(submission.must_sync for submission in group)
-        started = self._clock()
+        start_s = self._clock()
         if group[0].install is not None:
             self._log.install(group[0].install.publish(), hard_state, entries)
         else:
             self._log.append(hard_state, entries, sync=sync)
         if sync:
-            self._record_fsync(self._clock() - started)
+            self._record_fsync(self._clock() - start_s)
         if any(submission.acknowledges for submission in group):
             self._log.acknowledge()
         self._completed += len(group)
-        self._on_done(group[-1].number)
+        self._on_done(group[-1].ready_number)
 
     def _record_fsync(self, elapsed_s: float) -> None:
-        self._groups += 1
-        self._last_s = elapsed_s
-        self._max_s = max(self._max_s, elapsed_s)
+        self._group_count += 1
+        self._fsync_last_s = elapsed_s
+        self._fsync_max_s = max(self._fsync_max_s, elapsed_s)
         self.fsyncs_s.add(elapsed_s)
 
 

@@ -13,7 +13,7 @@ from zlib import crc32
 
 import grpc
 
-from raftd.codec.raft_messages import ANNOUNCEMENT
+from raftd.codec.raft_messages import INSTALL_SNAPSHOT
 from raftd.errors import PeerUnreachable
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusStub
@@ -97,7 +97,7 @@ class SnapshotSender:
     ) -> None:
         header = peer_header(self._client.local, self._incarnation())
         await self._write(
-            call, pb.SnapshotChunk(header=header, announcement=ANNOUNCEMENT.to_message(announcement))
+            call, pb.SnapshotChunk(header=header, announcement=INSTALL_SNAPSHOT.to_message(announcement))
         )
         offset = 0
         async for data in chunks:

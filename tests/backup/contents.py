@@ -25,9 +25,9 @@ def read_contents(path: Path) -> BackupContents:
     """Read a backup. Raises if it cannot be decoded."""
     snapshot, blobs = bytearray(), set()
     for part in read_backup(path):
-        if part.folder == STATE:
+        if part.section == STATE:
             snapshot += part.data()
-        elif part.folder == BLOBS and digest_of(part.data()) == part.name:
+        elif part.section == BLOBS and digest_of(part.data()) == part.name:
             blobs.add(part.name)
     return BackupContents(_read_tasks(io.BytesIO(snapshot)), blobs)
 

@@ -14,9 +14,9 @@ from raftd.backup.archive import (
     check_backup,
     check_replaceable,
     create_backup,
-    encode_about,
-    encode_end,
+    encode_manifest,
     encode_member,
+    encode_trailer,
 )
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.blobs.ref import compute_ref
@@ -32,13 +32,13 @@ def content(*members: bytes) -> bytes:
     import hashlib
 
     data = b"".join(members)
-    return data + encode_end(hashlib.sha256(data).hexdigest())
+    return data + encode_trailer(hashlib.sha256(data).hexdigest())
 
 
 BLOB = f"blobs/{compute_ref(b'result').digest}"
 STATE = encode_member("state/00000000", b"".join(encode_snapshot(SchedulerWorld().state.freeze())))
 WHOLE = content(
-    encode_about(ABOUT),
+    encode_manifest(ABOUT),
     STATE,
     encode_member(BLOB, b"result"),
     encode_member("missing", b"cd\nef\n"),

@@ -24,12 +24,12 @@ SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
 
 
 def state_in(path: Path) -> State:
-    pieces = [piece for part in read_backup(path) if part.folder == archive.STATE for piece in part.chunks()]
+    pieces = [piece for part in read_backup(path) if part.section == archive.STATE for piece in part.chunks()]
     return decode_snapshot(pieces)
 
 
 def blobs_in(path: Path) -> dict[str, bytes]:
-    return {part.name: part.data() for part in read_backup(path) if part.folder == archive.BLOBS}
+    return {part.name: part.data() for part in read_backup(path) if part.section == archive.BLOBS}
 
 
 async def test_it_contains_what_was_committed_before_and_no_tokens(tmp_path: Path) -> None:

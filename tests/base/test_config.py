@@ -105,7 +105,7 @@ def test_the_error_for_a_number_names_the_limits_and_the_source(tmp_path: Path) 
 
 @pytest.mark.parametrize("setting", SETTINGS.values(), ids=list(SETTINGS))
 def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: config.Setting) -> None:
-    assert "None" not in setting.help + setting.forms[1]
+    assert "None" not in setting.help + setting.syntax[1]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.cron import fire_times, format_date, local_zone
+from raftd.base.cron import fire_times, format_timestamp, local_zone
 from raftd.errors import InvalidRequest
 
 BERLIN = "Europe/Berlin"
@@ -64,8 +64,8 @@ def test_the_short_forms_of_crontab_work() -> None:
 
 
 def test_a_date_is_shown_in_its_zone_if_this_machine_knows_it() -> None:
-    assert format_date(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
-    assert format_date(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
+    assert format_timestamp(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
+    assert format_timestamp(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
 
 
 def test_the_local_zone_is_a_name_or_a_link_to_a_zone(

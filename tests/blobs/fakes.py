@@ -130,7 +130,9 @@ class FakeNetwork:
         self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
     ) -> ClusterBlobs:
         """Return this node's ``ClusterBlobs``. Keyword arguments go to ``TransferTimeouts``."""
-        patient = TransferTimeouts(**{"hedge_s": 60, "stall_s": 60, "timeout_s": 60, "renew_s": 60, **limits})
+        patient = TransferTimeouts(
+            **{"hedge_delay_s": 60, "stall_s": 60, "timeout_s": 60, "renew_interval_s": 60, **limits}
+        )
         drop = None if is_worker else partial(directory.drop, name)
         return ClusterBlobs(
             name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, patient

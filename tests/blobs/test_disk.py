@@ -397,4 +397,4 @@ def test_a_cached_copy_keeps_its_age_through_a_restart(tmp_path: Path) -> None:
     earlier_s = time.time() - 7_200
     for ref in (old, blobs.put(b"pinned")):
         os.utime(blobs.path(ref.digest), (earlier_s, earlier_s))
-    assert [digest for digest, _ in store(tmp_path).idle(3_600_000)] == [old.digest]
+    assert [digest for digest, _ in store(tmp_path).list_idle(3_600_000)] == [old.digest]

@@ -81,7 +81,7 @@ async def test_after_a_failure_the_next_holder_is_tried(tmp_path: Path) -> None:
     with pytest.raises(PeerUnreachable) as raised:
         await blobs.fetch(ref.digest)
     assert all(name in raised.value.message for name in ("n2: ", "n3: ", "n4: "))
-    assert network.nodes["n1"].total() == (0, 0)
+    assert network.nodes["n1"].usage() == (0, 0)
     network.pulls.clear()
     network.lying = set()
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA

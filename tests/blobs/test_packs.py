@@ -73,7 +73,7 @@ def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
             for blob in gone:
                 acknowledged.remove(blob)
             forget(packs, gone)
-            packs.reclaim()
+            packs.compact()
 
 
 def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[bytes], int]:
@@ -216,12 +216,12 @@ def test_deleted_blobs_take_at_most_as_much_space_as_the_others() -> None:
         put(packs, *group)
         kept += group[:2]
         forget(packs, group[2:])
-        packs.reclaim()
+        packs.compact()
         assert_has(packs, kept)
     headers = 44 * len(kept)
     assert used_bytes(disk) < 2 * (sum(map(len, kept)) + headers) + SECTOR_BYTES * len(names(disk)) * 6
     forget(packs, kept)
-    packs.reclaim()
+    packs.compact()
     assert names(disk) == []
 
 
@@ -244,7 +244,7 @@ def test_a_blob_can_be_read_while_its_pack_is_removed(monkeypatch: pytest.Monkey
     def remove_first(path: str) -> object:
         monkeypatch.setattr(disk, "open_read", open_read)
         forget(packs, [b"gone" * 99])
-        packs.reclaim()
+        packs.compact()
         return open_read(path)
 
     monkeypatch.setattr(disk, "open_read", remove_first)
@@ -271,7 +271,7 @@ def test_after_a_failed_write_the_blobs_are_not_stored(what: str, code: int, kin
     disk.power_off()
     packs = opened(disk)
     assert_has(packs, [b"later"] if what in ("create", "fsync_dir") else [b"before", b"later"])
-    packs.reclaim()
+    packs.compact()
     assert len([name for name in names(disk) if name.endswith(".pack")]) <= 2, "no empty packs stay"
 
 
@@ -307,7 +307,7 @@ def test_a_full_disk_can_still_free_the_space_of_deleted_blobs(tmp_path: Path) -
     packs.put({compute_ref(data).digest: data for data in (kept, deleted)})
     is_full = True
     packs.delete_unchanged([one for one in packs.entries() if one[0] == compute_ref(deleted).digest])
-    packs.reclaim()
+    packs.compact()
     packs.close()
     assert list(packs.read([compute_ref(kept).digest]).values()) == [kept]
     assert sum(path.stat().st_size for path in (tmp_path / "packs").iterdir()) < len(deleted)
@@ -320,9 +320,9 @@ def test_compaction_keeps_a_pack_until_all_of_its_blobs_are_copied() -> None:
     put(packs, b"readable", bytes(PACK_BYTES))
     forget(packs, [bytes(PACK_BYTES)])
     disk.is_unreadable = lambda offset: offset < SECTOR_BYTES
-    packs.reclaim()
+    packs.compact()
     disk.is_unreadable = lambda _: False
-    packs.reclaim()
+    packs.compact()
     assert names(disk) == ["0000000002.pack"]
     assert_has(opened(disk), [b"in the bad sector", b"readable"])
 
@@ -343,9 +343,9 @@ def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
     forget(packs, [bytes(20_000)])
     disk.overwrite("/packs/0000000001.pack", bytes(20_000), 0)
     with frequent_thread_switches(), ThreadPoolExecutor(1) as threads:
-        compaction = threads.submit(packs.reclaim)
+        compaction = threads.submit(packs.compact)
         for digest, _ in packs.entries():
             for _ in range(100):
-                packs.renew(digest)
+                packs.touch(digest)
         compaction.result()
     assert (names(disk), packs.bad_replica_count) == ([], len(blobs))

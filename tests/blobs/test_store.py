@@ -138,7 +138,7 @@ async def test_a_large_group_is_split(tmp_path: Path) -> None:
 @any_size
 @pytest.mark.steady_time
 async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
-    scene = Scene(tmp_path, hedge_s=0.2, stall_s=0.2)
+    scene = Scene(tmp_path, hedge_delay_s=0.2, stall_s=0.2)
     scene.network.paused = {"n2", "n3"}
     for number in range(10):
         assert await scene.store(data + bytes(number)) == ("n1", "n4", "n5")

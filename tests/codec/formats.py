@@ -80,7 +80,7 @@ def previous_format() -> Iterator[None]:
     del records["UseFormat"], records["Cancel"][-1]
     with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
         Path(directory, f"{formats.FORMAT - 1}.json").write_text(json.dumps(records), encoding="utf-8")
-        patch.setattr(released_formats, "DIRECTORY", Path(directory))
+        patch.setattr(released_formats, "SCHEMA_DIR", Path(directory))
         patch.setattr(formats, "BASE_FORMAT", formats.FORMAT - 1)
         _clear_caches()
         try:
@@ -92,7 +92,7 @@ def previous_format() -> Iterator[None]:
 def _clear_caches() -> None:
     for function in (
         released_formats.released_schema,
-        released_formats._names,
+        released_formats._released_names,
         released_formats._newer_fields,
     ):
         function.cache_clear()

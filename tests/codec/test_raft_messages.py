@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.codec.raft_messages import ANNOUNCEMENT, decode_message, encode_message
+from raftd.codec.raft_messages import INSTALL_SNAPSHOT, decode_message, encode_message
 from raftd.errors import UnknownFormat
 from raftd.pb import consensus_pb2 as pb
 from raftd.raft.messages import (
@@ -66,7 +66,7 @@ def test_messages_are_decoded_unchanged(message: Message) -> None:
 
 @given(st.builds(InstallSnapshot, *ENDS, NUMBER, SNAPSHOTS))
 def test_announcements_of_snapshots_are_decoded_unchanged(message: InstallSnapshot) -> None:
-    assert ANNOUNCEMENT.from_message(ANNOUNCEMENT.to_message(message)) == message
+    assert INSTALL_SNAPSHOT.from_message(INSTALL_SNAPSHOT.to_message(message)) == message
 
 
 def test_every_message_of_the_core_can_be_sent() -> None:

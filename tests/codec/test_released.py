@@ -13,7 +13,7 @@ from hypothesis import given
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
-from raftd.codec.released_formats import DIRECTORY, newer_features
+from raftd.codec.released_formats import SCHEMA_DIR, newer_features
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat
 from raftd.scheduler.state.replicated import State
@@ -111,9 +111,9 @@ def test_changes_of_released_fields_are_found() -> None:
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_later_versions_still_read_every_released_format(number: int) -> None:
-    file = DIRECTORY / f"{number}.json"
+    file = SCHEMA_DIR / f"{number}.json"
     if "UPDATE_GOLDEN" in os.environ and not file.exists():
-        DIRECTORY.mkdir(exist_ok=True)
+        SCHEMA_DIR.mkdir(exist_ok=True)
         file.write_text(json.dumps(describe(), indent=1) + "\n", encoding="utf-8")
     if number == FORMAT and not file.exists():
         assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/codec"

@@ -55,8 +55,8 @@ def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None
         closing(DataDirectory.open(str(cluster.data("n1")), moved=True)) as directory,
         closing(directory.log),
     ):
-        assert directory.starts.own
-        assert directory.starts.latest(peer).number
+        assert directory.starts.own_nonces
+        assert directory.starts.latest(peer).nonce
         snapshot, log = load_initial_state(directory), directory.recovered
         assert len(snapshot.state.tasks) == 1
         tasks = replay_committed(snapshot, log.entries, log.hard_state.commit).state.tasks

@@ -89,7 +89,7 @@ MUTANTS = (
     Mutant(
         "delete the first copy of a slow store",
         "no copy is deleted while its blob is being stored",
-        (Edit(ROUND, "await self._renew(name)", "pass"),),
+        (Edit(ROUND, "await self._renew(node)", "pass"),),
         checks=(TESTS,),
         tests=("tests/blobs/test_slow.py",),
     ),

@@ -53,8 +53,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/backup/create.py",
-                "await self._refresh()\n        state = self._state()\n",
-                "state = self._state()\n        await self._refresh()\n",
+                "await self._read_barrier()\n        state = self._state()\n",
+                "state = self._state()\n        await self._read_barrier()\n",
             ),
         ),
         checks=(TESTS,),

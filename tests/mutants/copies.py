@@ -35,7 +35,7 @@ MUTANTS = (
     _mutant(
         "compare only the incarnations of a store",
         "a store must show the latest start that a member knows",
-        Edit(CONSENSUS, "start.number not in (0, header.start, header.shown_start)", "False"),
+        Edit(CONSENSUS, "start.nonce not in (0, header.start, header.shown_start)", "False"),
         PEER_TESTS,
     ),
     _mutant(
@@ -54,14 +54,14 @@ MUTANTS = (
         Edit(
             STARTS,
             "        self._write(STARTS_FILE,",
-            "        self._incarnations, self._numbers = incarnations, numbers\n        self._write(STARTS_FILE,",
+            "        self._incarnations, self._nonces = incarnations, nonces\n        self._write(STARTS_FILE,",
         ),
         DIRECTORY_TESTS,
     ),
     _mutant(
         "keep only the latest own start",
         "a store can show each of its starts",
-        Edit(STARTS, "starts=self.own)", "starts={number: self.own[number]})"),
+        Edit(STARTS, "starts=self.own_nonces)", "starts={nonce: self.own_nonces[nonce]})"),
         DIRECTORY_TESTS,
     ),
     _mutant(
@@ -121,8 +121,8 @@ MUTANTS = (
         "a recovery is refused only if the committed voters can elect a leader",
         Edit(
             RECOVERING,
-            "_apply(fs, stores, merged, commit)",
-            "_apply(fs, stores, merged, merged.last.index)",
+            "_replay(fs, stores, merged, commit)",
+            "_replay(fs, stores, merged, merged.last.index)",
         ),
         RECOVERING_TESTS,
     ),

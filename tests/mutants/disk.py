@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "start with a log that lost acknowledged records",
         "a log that ends before its end mark is refused, because records are missing",
-        (Edit(WAL, "        check_end(directory, scan, read_mark(fs, mark_path))\n", ""),),
+        (Edit(WAL, "        check_end_mark(directory, scan, read_mark(fs, mark_path))\n", ""),),
         checks=(TESTS,),
         tests=("tests/storage/test_end_mark.py",),
     ),
@@ -80,7 +80,7 @@ MUTANTS = (
             Edit(
                 "raftd/storage/writer_thread.py",
                 "must_sync or bool(entries), install, acknowledges)\n        )\n",
-                "must_sync or bool(entries), install, acknowledges)\n        )\n        self._on_done(number)\n",
+                "must_sync or bool(entries), install, acknowledges)\n        )\n        self._on_done(ready_number)\n",
             ),
         ),
         checks=WHERE,
@@ -239,8 +239,8 @@ MUTANTS = (
         (
             Edit(
                 WAL,
-                "return self._hard_state if new is None and not has_records else new",
-                "return new",
+                "return self._hard_state if update is None and not has_records else update",
+                "return update",
             ),
         ),
         checks=WHERE,

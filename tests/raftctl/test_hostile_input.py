@@ -27,7 +27,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError
 from raftd.app.cli import exit_code
-from raftd.backup.archive import encode_about, encode_header, encode_member
+from raftd.backup.archive import encode_header, encode_manifest, encode_member
 from raftd.backup.restore import check_restorable
 from raftd.base import config
 from raftd.base.filesystem import RealFileSystem
@@ -186,7 +186,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             "b",
             state_with_tasks(),
             check_restorable,
-            lambda data: content(encode_about(ABOUT), encode_member("state/0", data)),
+            lambda data: content(encode_manifest(ABOUT), encode_member("state/0", data)),
             True,
         ),
         "recording": Reader(
@@ -310,11 +310,11 @@ def negative_size() -> bytes:
 @pytest.mark.parametrize(
     ("members", "problem"),
     [
-        ((encode_about(ABOUT), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
-        ((encode_about(ABOUT),), "the tasks are missing"),
-        ((encode_about(ABOUT), STATE, encode_member(BLOB, b"other")), "have the digest"),
-        ((encode_about(ABOUT), STATE, negative_size()), "has -1 bytes"),
-        ((encode_about(replace(ABOUT, made_at_ms=10**30)), STATE), "made_at_ms"),
+        ((encode_manifest(ABOUT), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
+        ((encode_manifest(ABOUT),), "the tasks are missing"),
+        ((encode_manifest(ABOUT), STATE, encode_member(BLOB, b"other")), "have the digest"),
+        ((encode_manifest(ABOUT), STATE, negative_size()), "has -1 bytes"),
+        ((encode_manifest(replace(ABOUT, made_at_ms=10**30)), STATE), "made_at_ms"),
         ((encode_header("about.json", 1 << 40),), "has 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LIMITS = TransferTimeouts(hedge_s=0.2, stall_s=0.4, timeout_s=1.0, renew_s=0.4)
+LIMITS = TransferTimeouts(hedge_delay_s=0.2, stall_s=0.4, timeout_s=1.0, renew_interval_s=0.4)
 GRACE_S = 3.0
 INTERVAL_S = 30 / 16  # its parts are exact floats; with rounding errors, simulated time would stand still
 
@@ -104,7 +104,7 @@ class BlobDisk:
 
 
 def _pack_path(place: PackEntry) -> str:
-    return f"/blobs/packs/{place.pack:010}.pack"
+    return f"/blobs/packs/{place.pack_id:010}.pack"
 
 
 class NodeBlobs:

@@ -74,7 +74,7 @@ class Copies:
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
                     self._world.checks.fail("BlobsKept", f"{name} has deleted its copy of blob {digest}")
-        count = sum(host.blobs.local.total()[0] for host in self._world.hosts)
+        count = sum(host.blobs.local.usage()[0] for host in self._world.hosts)
         if count < self._copy_count and len(self._world.hosts) == len(self._world.machines):
             self._world.trace.count("blob deleted")
         self._copy_count = count

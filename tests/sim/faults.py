@@ -286,7 +286,7 @@ class Faults:
         if self._random.random() < 0.7 or not world.operator.can_lose(machine.name):
             return
         local = machine.blob_disk.local
-        for digest, _ in (*local.disk.idle(0), *local.packs.entries()):
+        for digest, _ in (*local.disk.list_idle(0), *local.packs.entries()):
             world.copies.destroyed(machine.name, digest)
         machine.kill(power=True)
         machine.gone = machine.blob_disk.is_lost = True

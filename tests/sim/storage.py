@@ -182,8 +182,8 @@ class WatchedLog:
     def preallocate(self) -> None:
         self._wal.preallocate()
 
-    def prepare_next(self) -> bool:
-        return self._wal.prepare_next()
+    def preallocate_step(self) -> bool:
+        return self._wal.preallocate_step()
 
     def close(self) -> None:
         self.flush()
@@ -272,7 +272,7 @@ class SteppedStorage(StorageThread):
     def crash(self, disk: SimulatedDisk, random: Random) -> None:
         """Crash the thread in the middle of its current write."""
         disk.crash_at = disk.step_count + random.choice((0, 1, 1, 2, 3, 4, 6, 8))
-        work = self._under_way or self._log.prepare_next
+        work = self._under_way or self._log.preallocate_step
         # The crash is intended, and a storage error has no effect any more because the process is dead.
         with suppress(SimulatedCrash, StorageError):
             work()
@@ -335,7 +335,7 @@ class SteppedStorage(StorageThread):
 
     def _rest(self) -> None:
         self._idle_number += 1
-        if self._full:
+        if self._disk_full:
             self._process.call_later(FULL_RETRY_S, self._look, self._idle_number)
             return
         self._process.call_later(_PREPARE_S, self._prepare, self._idle_number)
@@ -346,7 +346,7 @@ class SteppedStorage(StorageThread):
         if idle_number != self._idle_number or self._failed or self._under_way is not None:
             return
         try:
-            more = self._log.prepare_next()
+            more = self._log.preallocate_step()
         except StorageFull:
             self._set_full(True)
             self._rest()

@@ -95,4 +95,4 @@ def run_workload(wal: Wal, acknowledged: list[Content], steps: Sequence[Step] = 
         wal.append(hard_state, entries, sync=True)
         wal.acknowledge()
         acknowledged.append(acknowledged[-1].after(hard_state, entries))
-        wal.prepare_next()
+        wal.preallocate_step()

@@ -60,7 +60,7 @@ class MemoryLog:
     def flush(self) -> None:
         """Do nothing, because everything is written already."""
 
-    def prepare_next(self) -> bool:
+    def preallocate_step(self) -> bool:
         """Return False, because there is no next segment to prepare."""
         return False
 

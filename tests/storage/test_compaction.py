@@ -75,7 +75,7 @@ class Store:
         self.next = self.acknowledged.after(hard_state, entries)
         self.directory.log.append(hard_state, entries, sync=True)
         self._done()
-        self.directory.log.prepare_next()
+        self.directory.log.preallocate_step()
 
     def take(self, index: int, term: int, keep: int = 1) -> None:
         writer = written(self.directory, index, term)

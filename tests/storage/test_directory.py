@@ -66,7 +66,7 @@ def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
     assert content(first.recovered) == GENESIS_CONTENT
     for index in range(2, 40):
         first.log.append(HardState(1, 0, index), [entry(index, 1, b"d" * 300)], sync=True)
-        first.log.prepare_next()
+        first.log.preallocate_step()
     assert first.next_incarnation() == 2
     first.log.close()
     first.close()
@@ -383,7 +383,7 @@ def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) 
             break
         disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
         again = open_it("/n1", disk)
-        assert all(one.number in again.starts.own for one in sent)
+        assert all(one.nonce in again.starts.own_nonces for one in sent)
         sent.append(Start(again.incarnation, again.start))
         disk.power_off()
     assert steps > 15

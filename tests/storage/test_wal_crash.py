@@ -200,7 +200,7 @@ def test_a_prepared_segment_only_needs_to_be_renamed() -> None:
     index = 2
     creates = 0
     while wal.segment_sequence == 1:
-        while wal.prepare_next():
+        while wal.preallocate_step():
             pass
         creates = sum(what == "create" for what, _ in disk.trace)
         wal.append(None, [entry(index)], sync=True)

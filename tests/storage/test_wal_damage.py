@@ -281,7 +281,7 @@ def test_after_a_disk_error_nothing_is_written_or_synced_again(what: str, code: 
         wal.append(None, [entry(2)], sync=True)
     assert raised.value.errno == code
     steps = disk.step_count
-    for again in (lambda: wal.append(None, [entry(3)], sync=True), wal.prepare_next):
+    for again in (lambda: wal.append(None, [entry(3)], sync=True), wal.preallocate_step):
         with pytest.raises(StorageFailed):
             again()
     wal.close()
@@ -319,7 +319,7 @@ def test_the_next_segment_needs_no_new_file_descriptor() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    assert wal.prepare_next(), "the next segment must be opened early"
+    assert wal.preallocate_step(), "the next segment must be opened early"
     disk.fail_on = lambda step, _: errno.EMFILE if step == "create" else 0
     for index in (2, 3):
         wal.append(None, [entry(index, data=bytes(1500))], sync=True)

@@ -230,7 +230,7 @@ async def test_a_sender_that_stops_sending_ends_the_transfer(
                 call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
                 header = peer_header(ends.sender.local, 1)
                 first = pb.SnapshotChunk(
-                    header=header, announcement=codec.ANNOUNCEMENT.to_message(ANNOUNCEMENT)
+                    header=header, announcement=codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT)
                 )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
@@ -383,7 +383,7 @@ async def test_an_incomplete_snapshot_is_refused(
     tmp_path: Path, chunks: list[pb.SnapshotChunk], reason: str
 ) -> None:
     async with between(tmp_path) as ends:
-        assert reason in await refusal(ends, codec.ANNOUNCEMENT.to_message(ANNOUNCEMENT), chunks)
+        assert reason in await refusal(ends, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
         assert [intake.finished for intake in ends.receiver.intakes] == [False]
         assert ends.receiver.intakes[0].aborted
 
@@ -395,7 +395,7 @@ async def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
         assert "both voter and learner" in await refusal(ends, pb.InstallSnapshot(snapshot=both), [])
         foreign = replace(ANNOUNCEMENT, sender=9)
         assert "in the name of store 0000000000000009" in await refusal(
-            ends, codec.ANNOUNCEMENT.to_message(foreign), []
+            ends, codec.INSTALL_SNAPSHOT.to_message(foreign), []
         )
         assert not ends.receiver.intakes
 

@@ -82,7 +82,7 @@ def note_dates(asked: Invocation, submitted: Iterable[tuple[Submission, str]]) -
         if submission.cron:
             zone = submission.zone or cron.local_zone()
             dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
-            dates = ", ".join(cron.format_date(date_ms, zone) for date_ms in dates_ms)
+            dates = ", ".join(cron.format_timestamp(date_ms, zone) for date_ms in dates_ms)
             output.say(asked, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
 
 

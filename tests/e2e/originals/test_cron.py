@@ -9,7 +9,7 @@ from itertools import islice
 
 import pytest
 
-from raftd.base.cron import fire_times, format_date
+from raftd.base.cron import fire_times, format_timestamp
 from raftd.errors import InvalidRequest
 
 ZONE = "Europe/Berlin"
@@ -82,7 +82,7 @@ LISTED = [
 
 
 def text_of(times_s: Iterable[int]) -> str:
-    return ", ".join(format_date(time_s // 60 * 60_000, ZONE) for time_s in times_s)
+    return ", ".join(format_timestamp(time_s // 60 * 60_000, ZONE) for time_s in times_s)
 
 
 def our_times(fields: str, start: str) -> str:

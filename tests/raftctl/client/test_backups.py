@@ -13,7 +13,7 @@ import pytest
 from raftctl import Client
 from raftctl.client import errors
 from raftctl.discovery.endpoints import Endpoints
-from raftd.backup.archive import check_backup, create_backup, encode_about, finish_backup
+from raftd.backup.archive import check_backup, create_backup, encode_manifest, finish_backup
 from raftd.errors import StorageError
 from tests.backup.test_archive import ABOUT, WHOLE, content
 from tests.backups import backup_with_duplicate_task
@@ -68,7 +68,7 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
 
 @pytest.mark.parametrize(
     "before",
-    [b"", b"my thesis\n" * 100, content(encode_about(replace(ABOUT, cluster_id="00000000000000c2")))],
+    [b"", b"my thesis\n" * 100, content(encode_manifest(replace(ABOUT, cluster_id="00000000000000c2")))],
     ids=["empty", "text", "another cluster"],
 )
 async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
@@ -81,7 +81,7 @@ async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
     assert path.read_bytes() == before
     await make(cluster, path, force=True)
     assert is_whole(path)
-    path.write_bytes(content(encode_about(ABOUT)))
+    path.write_bytes(content(encode_manifest(ABOUT)))
     await make(cluster, path)
     assert is_whole(path)
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.cli import completion
 from raftctl.cli.dispatch import run
-from raftd.backup.archive import RestoreSource, encode_about, encode_member, read_checksum
+from raftd.backup.archive import RestoreSource, encode_manifest, encode_member, read_checksum
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.backup.test_archive import ABOUT, STATE, WHOLE, content
@@ -69,7 +69,9 @@ def test_prepare_writes_which_backup_the_members_need(capsys: pytest.CaptureFixt
 def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    Path("local.backup").write_bytes(content(encode_about(ABOUT), STATE, encode_member("one-machine", b"")))
+    Path("local.backup").write_bytes(
+        content(encode_manifest(ABOUT), STATE, encode_member("one-machine", b""))
+    )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks of a local cluster need" in capsys.readouterr().err
 
