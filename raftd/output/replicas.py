@@ -133,8 +133,8 @@ def make_batches(outputs: Iterable[StoredOutput], watermark_ns: int = 0) -> Iter
 class Outbox:
     """Tracks replication progress per peer, across restarts.
 
-    Output is replicated in completion order, so one *watermark* per peer is enough: the ``finished_ns`` of the last output
-    that it received (see ``store.FinishedOutput``). The watermark is persisted as the mtime of an empty file.
+    Output is replicated in completion order, so one *watermark* per peer is enough: the ``finished_ns`` of the last
+    output it received (see ``store.FinishedOutput``). The watermark is persisted as the mtime of an empty file.
     """
 
     def __init__(self, logs: OutputStore) -> None:
@@ -177,7 +177,7 @@ class Replica:
 
     Attributes:
         segments: each stream's pieces, in order.
-        locations: maps (stream, start) to (batch number, offset in the batch file).
+        locations: maps (stream, start) to (batch id, offset in the batch file).
         is_complete: whether all pieces have arrived.
     """
 
@@ -212,7 +212,7 @@ class ReplicaStore:
     """Stores and deduplicates output replicated from other nodes.
 
     Args:
-        directory: holds one file per batch, named by sequence number. Handoff batches have negative numbers and count
+        directory: holds one file per batch, named by its sequential id. Handoff batches have negative ids and count
             as the oldest.
         max_attempts, max_bytes: retention limits. The oldest batch is evicted first.
     """
@@ -224,7 +224,7 @@ class ReplicaStore:
         self._replicas: dict[AttemptKey, Replica] = {}
         self._batches: OrderedDict[int, tuple[int, set[AttemptKey]]] = OrderedDict()  # (size, attempts)
         self._total_bytes = 0
-        self._last_batch_id = 0  # absolute value of the last sequence number
+        self._last_batch_id = 0  # absolute value of the last id
 
     def load(self) -> None:
         """Rebuild the index from disk, deleting batches torn by a crash."""

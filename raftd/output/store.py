@@ -208,8 +208,8 @@ class FinishedOutput(NamedTuple):
 
     Attributes:
         segments: the segments, which are now immutable.
-        finished_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order, even
-            if the clock steps backwards.
+        finished_ns: the files' latest mtime, in nanoseconds since the epoch. Strictly increasing in completion order,
+            even if the clock steps backwards.
     """
 
     segments: SegmentMap
@@ -411,7 +411,7 @@ class CompleteOutput(AttemptOutput):
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Register a reader for the duration of the block. This suspends the client timeout, however slow it is."""
+        """Register a reader for the duration of the block. This suspends the client timeout, even for a slow one."""
         self._reader_count += 1
         if self._timer is not None:
             self._timer.cancel()

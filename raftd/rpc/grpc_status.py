@@ -41,7 +41,7 @@ RESPONSE_MARGIN_S = 0.25
 """
 
 MAX_CHARS = 1024
-"""Status texts are truncated to this length, because HTTP/2 headers are limited to a few KiB in total."""
+"""Status messages and hints are truncated to this length, because HTTP/2 headers are limited to a few KiB in total."""
 
 STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.RaftdError: grpc.StatusCode.UNKNOWN,
@@ -200,7 +200,7 @@ class LocalContext:
 
 
 def local_context() -> Context:
-    """Return an ``LocalContext`` with the default deadline, for code that expects a gRPC context."""
+    """Return a ``LocalContext`` with the default deadline, for code that expects a gRPC context."""
     return cast("Context", LocalContext(DEFAULT_DEADLINE_S))
 
 

@@ -26,7 +26,7 @@ class Principal(Struct, frozen=True, omit_defaults=True):
         owner: the authenticated owner of the tasks it submits: the invitation name, or the owner of the attempt's task.
             Empty for nodes and for the cluster token.
         invitation: the invitation id, if any.
-        invited_index: a node that has applied this log index knows about the invitation.
+        invited_index: an upper bound on the log index at which the invitation was created.
         attempt: the attempt, if the client presented an attempt token.
         node: the calling node's name; empty for a client.
         store_id: the store id in the calling node's certificate; 0 for a client.

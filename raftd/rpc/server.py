@@ -86,7 +86,7 @@ class Services:
 
     Attributes:
         stores: identifies the stores that belong to cluster members.
-        callers: verifies the callers' credentials.
+        verifier: checks the callers' credentials.
     """
 
     scheduler: SchedulerServicer

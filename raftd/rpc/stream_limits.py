@@ -41,7 +41,7 @@ class MeteredStream:
     """Wraps a streaming RPC's context to charge each in-flight message to its user.
 
     Args:
-        unread: the port's buffered bytes, keyed by user and by whether the data limit applies.
+        buffered: the port's buffered bytes, keyed by user and by whether the data limit applies.
 
     Raises:
         Unavailable: the user already has too many buffered bytes.

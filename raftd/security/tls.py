@@ -68,7 +68,7 @@ class CertificateSubject(Struct, frozen=True):
     Attributes:
         cluster_id: a member's cluster; None for a worker.
         invitation: a worker's invitation id.
-        invited_index: a node that has applied this log index knows about the invitation.
+        invited_index: an upper bound on the log index at which the invitation was created.
     """
 
     store_id: int

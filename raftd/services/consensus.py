@@ -92,7 +92,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         reconnects and must present that start.
 
         Args:
-            known: the start that the sender must present: the latest one when the RPC began.
+            known_start: the start that the sender must present: the latest one when the RPC began.
         """
         if sender.store_id == self._member.local.store_id:
             self._admission.reject(

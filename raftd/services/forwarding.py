@@ -102,7 +102,7 @@ class Forwarder:
         Args:
             request: the message to forward. Its type determines the method.
             context: the RPC context. Its deadline covers all retries.
-            local: the handler to run on the leader.
+            handler: serves the RPC if this node is the leader.
             idempotent: retry even if the leader may already have executed the RPC.
 
         Raises:

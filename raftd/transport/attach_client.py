@@ -26,7 +26,7 @@ class GrpcAttachStream:
     ``IncarnationLost``.
 
     Args:
-        check: raises if the signing key that authenticated the leader may no longer be valid.
+        check_keys: raises if the signing key that authenticated the leader may no longer be valid.
     """
 
     def __init__(self, channel: grpc.aio.Channel, metadata: Metadata, check_keys: Callable[[], None]) -> None:

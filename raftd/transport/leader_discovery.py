@@ -38,9 +38,9 @@ class LeaderDiscovery:
     """A worker's view of the leader and the cluster membership.
 
     Args:
-        reports: opens a watch on a member (``member_client.watch_members``).
-        join: returns the seed addresses currently in the join file.
-        known: the member list persisted by a previous run.
+        open_watch: opens a watch on a member (``member_client.watch_members``).
+        get_seeds: returns the seed addresses currently in the join file.
+        members: the member list persisted by a previous run.
         persist: saves the member list for the next run; may block.
     """
 

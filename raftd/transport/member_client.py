@@ -38,7 +38,7 @@ class GrpcMemberClient:
     """Implements ``raftd.node.protocols.MemberClient`` over gRPC.
 
     Args:
-        remote: resolves a store id to a node, or None if unknown.
+        resolve_node: resolves a store id to a node, or None if unknown.
     """
 
     def __init__(self, client: PeerClient, resolve_node: Callable[[NodeId], RemoteNode | None]) -> None:
@@ -98,7 +98,16 @@ class GrpcMemberClient:
     async def hand_off_output(
         self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
     ) -> int:
-        """Have a member hand off its task output to ``voters``. Return how many outputs remain under-replicated."""
+        """Have a member hand off its task output to ``voters``. Return how many outputs remain under-replicated.
+
+        Args:
+            wanted_count: the number of replicas that each output needs.
+            is_repeated: resume the previous handoff instead of starting over.
+
+        Raises:
+            PeerUnreachable: the member is unreachable, or the handoff stalled.
+            RaftdError: the member rejected the RPC.
+        """
         request = scheduler_pb2.HandOverLogsRequest(
             voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
         )

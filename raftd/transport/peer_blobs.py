@@ -41,7 +41,7 @@ def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
 
 
 def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Copies:
-    """Convert a piece to protobuf."""
+    """Convert a chunk to protobuf."""
     message = pb.Copies(has_more=has_more)
     for ref, data in chunk.items():
         message.copies.add(blob=encode_ref(ref), data=data)
@@ -49,7 +49,7 @@ def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Copies:
 
 
 def decode_chunk(message: pb.Copies) -> Chunk:
-    """Convert a piece from protobuf."""
+    """Convert a chunk from protobuf."""
     return {decode_ref(copy.blob): copy.data for copy in message.copies}
 
 
@@ -60,7 +60,7 @@ class GrpcPeerBlobs:
     errors.
 
     Args:
-        remote: resolves a node name, or returns None if it is unknown.
+        resolve_node: resolves a node name, or returns None if it is unknown.
     """
 
     def __init__(self, client: PeerClient, resolve_node: Callable[[str], RemoteNode | None]) -> None:
@@ -86,7 +86,7 @@ class GrpcPeerBlobs:
                 # The peer sees a unary RPC as a single-message stream, and it costs half the CPU of a streaming RPC.
                 rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_COPIES)
                 await rpc(encode_chunk(first).SerializeToString(), metadata=self._client.metadata(remote))
-                await anext(chunks, None)  # the producer counts a piece as sent when the next is requested
+                await anext(chunks, None)  # the producer counts a chunk as sent when the next is requested
             else:
                 call = BlobsStub(channel).PutCopies(metadata=self._client.metadata(remote))
                 rest = (encode_chunk(chunk) async for chunk in chunks)

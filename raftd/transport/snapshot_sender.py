@@ -41,7 +41,7 @@ class SnapshotSender:
 
     Args:
         incarnation: returns this node's current incarnation.
-        remote: resolves a store id to a node, or None if unknown.
+        resolve_node: resolves a store id to a node, or None if unknown.
         stall_timeout_s, finish_timeout_s: see ``STALL_TIMEOUT_S`` and ``FINISH_TIMEOUT_S``.
     """
 

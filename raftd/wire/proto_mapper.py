@@ -43,7 +43,7 @@ class _Field(NamedTuple):
 
     Attributes:
         type: the record field's type.
-        counterpart: the protobuf field descriptor.
+        descriptor: the protobuf field descriptor.
         default: the decoded value when the protobuf field is unset, or ``NODEFAULT``.
     """
 
@@ -220,7 +220,7 @@ def _lazy_converter(field: _Field, scope: dict[str, Any], *, encoding: bool) -> 
     A short-lived CLI command converts few messages, and most of their nested messages are unset.
 
     Args:
-        names: the generated function's globals, where the stub replaces itself with the compiled converter.
+        scope: the generated function's globals, where the stub replaces itself with the compiled converter.
     """
     if field.descriptor.message_type is None:
         return _converter(field.type, field.descriptor, encoding=encoding)
@@ -238,7 +238,7 @@ def _converter(type_: Any, field: Any, *, encoding: bool) -> Converter | None:
     """Return the encoder or decoder for a field, or None if its values need no conversion.
 
     Args:
-        kind: the record field's type.
+        type_: the record field's type.
         field: the protobuf field descriptor.
     """
     origin, args = get_origin(type_), get_args(type_)

@@ -104,7 +104,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             principal = replace(Principal.from_header(on_behalf_of), key=node.key)
 
         def check() -> None:
-            if method != RAFT_STREAM:  # its handler first drains a departing leader's last messages
+            if method != RAFT_STREAM:  # its handler first drains a removed leader's last messages
                 self._admission.check_store(node.node, node.store_id)
             self._local.tls.check_keys(node.key)
             self._verifier.check(node)

@@ -20,7 +20,7 @@ class InvitationToken:
     Attributes:
         name: the invitation name embedded in the secret; used only in error messages.
         digest: the secret's SHA-256.
-        index: a node that has applied this log index knows about the invitation.
+        index: an upper bound on the log index at which the invitation was created.
     """
 
     name: str
