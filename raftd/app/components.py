@@ -151,7 +151,7 @@ class NodeComponents:
     async def start_executor(
         self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """Start running tasks. See ``Executor.stop`` for ``leave``."""
+        """Start the executor. See ``Executor.stop`` for ``leave``."""
         grace_ms = max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS)
         self.exit_stack.push_async_callback(executor.stop, grace_ms, leave)
         await executor.start()
@@ -197,7 +197,7 @@ class NodeComponents:
             )
 
     def halt(self, error: BaseException) -> None:
-        """Abort the node. If its store is a copy or has an invalid log or state, also ban it from restarting."""
+        """Abort the node, and ban its store if that is a stale copy, is in use twice, has lost entries or diverged."""
         if isinstance(error, OldCopy | StoreTwice | LostEntries | StateDiverged):
             try:
                 self.directory.condemn(error.message, error.code)

@@ -41,7 +41,7 @@ class RepairPass:
 
     Args:
         nodes: the nodes whose replicas count toward the target.
-        unverified: by digest, recorded holders that count only after a successful ``Hold``. Updated in place.
+        unverified: maps digests to the holders that count only after a successful ``Hold``. Updated in place.
 
     Attributes:
         unreachable: skipped nodes, with the reason. Otherwise a hung node would delay every group.

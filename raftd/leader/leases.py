@@ -49,7 +49,7 @@ class NodeLeases:
         self._revoked: set[tuple[str, int]] = set()
         self._incarnations: dict[str, int] = {}
         self._unreachable_ms: dict[str, int] = {}
-        """When this node saw each node become unreachable in the log. Tracked on followers too."""
+        """The local time at which the log marked each node unreachable. Followers track this too."""
         member.applier.on_effects(self._on_effects)
         # A snapshot may hide that a node came back up in between.
         member.applier.on_restored(self._unreachable_ms.clear)

@@ -169,7 +169,7 @@ class RaftEventLog:
         self.counts: Counter[Kind] = Counter()
         self._changed = asyncio.Event()
         self._late_names: dict[str, str] = {}
-        """By hex store id, names that were unknown when an event was recorded; empty until resolved.
+        """Maps hex store ids that had no name when an event was recorded to their names, or to "" until resolved.
 
         The core reports a new member before the state machine applies the entry that names it.
         """

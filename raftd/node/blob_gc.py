@@ -34,10 +34,10 @@ INTERVAL_S = 30.0
 """How often a member scrubs some replicas, and collects unreferenced blobs and small replicas."""
 
 FILE_SWEEPS = 6
-"""Blob file sweeps per interval. These are more frequent because an operator may be waiting for the space."""
+"""How many times per interval blob files are swept. An operator may be waiting for the space."""
 
 CORRUPTION_CHECKS = 30
-"""Polls per interval for corruption detected by reads."""
+"""How many times per interval to check whether a read has detected corruption."""
 
 GRACE_S = 60.0
 """The grace period for an unneeded small replica, which may be new or still being read by a backup."""
@@ -77,7 +77,7 @@ class BlobGarbageCollector:
         self._unrecorded_ms = unrecorded_ms
         self._idle_ms = idle_ms
         self._last_bad_count: int | None = 0
-        """``LocalBlobs.bad_replica_count`` at the last scan for missing replicas; None forces a scan."""
+        """The value of ``LocalBlobs.bad_replica_count`` at the last scan for missing replicas. None forces a scan."""
         self._delete_lock = asyncio.Lock()
         self._unneeded: set[ReplicaVersion] = set()
         """The small replicas that the last pass marked as unneeded."""

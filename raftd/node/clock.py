@@ -32,7 +32,7 @@ class SystemClock:
 
 
 START_MS = 1 << 40
-"""A new cluster's initial cluster time. This is not a date.
+"""A new cluster's initial cluster time. It is unrelated to wall-clock time.
 
 The offset keeps timestamps positive for events that predate the cluster, such as a request id created a minute before
 it started.

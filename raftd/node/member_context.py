@@ -25,7 +25,7 @@ class MemberContext:
 
     Attributes:
         config: this node's settings.
-        local: its name, store id and address.
+        local: this node's name, store id and address.
         node: the Raft API.
         applier: publishes each applied entry's effects.
         members: looks up members and workers in the applied state.

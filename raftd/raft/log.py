@@ -321,13 +321,13 @@ class Unstable:
         """The last log index; ``offset - 1`` if everything is durable."""
         self.taken = offset
         self._writes: deque[list[int]] = deque()
-        """[Ready number, last index that the write makes durable], oldest first."""
+        """Each in-flight write's Ready number and the last index that it makes durable, oldest first."""
         self.snapshot: Snapshot | None = None
         """The latest restored snapshot, until it is durable."""
         self._snapshot_pending = False
         """Whether ``snapshot`` has yet to be handed to storage."""
         self._snapshots: deque[tuple[int, Snapshot]] = deque()
-        """(Ready number, snapshot) for each snapshot handed to storage, oldest first."""
+        """The snapshots handed to storage, with their Ready numbers, oldest first."""
         self._durable_below = 0
         """The durable index while ``snapshot`` is unstable."""
 

@@ -299,7 +299,7 @@ class UncommittedQuota:
         self.limit_bytes = limit_bytes
         self.bytes = 0
         self._proposals: deque[tuple[int, int]] = deque()
-        """(Last index, bytes) of each proposal, oldest first."""
+        """The last index and size of each uncommitted proposal, oldest first."""
 
     def accepts(self, size_bytes: int) -> bool:
         """Return whether a proposal fits.

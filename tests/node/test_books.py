@@ -113,10 +113,10 @@ def test_the_time_without_a_cluster_does_not_count() -> None:
     cluster = ClusterClock(clock)
     cluster.observe(7_000)
     clock.elapsed += HOUR_MS
-    cluster.run()
+    cluster.start()
     assert cluster.now_ms() == 7_000
     clock.elapsed += HOUR_MS
-    cluster.run()
+    cluster.start()
     assert cluster.now_ms() == 7_000 + HOUR_MS, (
         "the cluster has run since then, with this leader or another one"
     )
