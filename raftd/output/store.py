@@ -682,7 +682,7 @@ class OutputStore:
         if output.is_empty:  # tracked separately, so that thousands of silent attempts evict no real output
             self._empty[output.key] = None
             if len(self._empty) > self._max_attempts:
-                self._empty.popitem(high=False)
+                self._empty.popitem(last=False)
             return
         self._add(output.key, {stream: segments for stream, segments in output.segments.items() if segments})
 
