@@ -138,7 +138,7 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
         for name, value in vars(module).items():
             # The others are the ranges of types, or of the clock.
             if isinstance(value, int) and re.fullmatch(
-                r"_?MAX_(?!U64|ORDER|TIME_MS)\w+|_PLAIN_PENDING|_BLOCK|_INLINE_SPEC_BYTES"
+                r"_?MAX_(?!U64|ORDER|TIME_MS|CLOCK)\w+|_PLAIN_PENDING|_BLOCK|_INLINE_SPEC_BYTES"
                 r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
                 name,
             ):

@@ -47,7 +47,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/services/scheduler/submissions.py",
-                "            self._in_flight -= call_count\n",
+                "            self._in_flight -= request_count\n",
                 "            pass\n",
             ),
         ),
