@@ -142,7 +142,7 @@ class ArchiveMember:
     """A member of a streamed backup. Its data can be read only once, before advancing to the next member.
 
     Attributes:
-        folder: the first path component, such as ``blobs`` in ``blobs/DIGEST``.
+        section: the first path component, such as ``blobs`` in ``blobs/DIGEST``.
         name: the rest of the path, if any.
     """
 

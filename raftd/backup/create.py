@@ -43,7 +43,7 @@ class BackupCreator:
 
     Args:
         state: returns the applied state.
-        refresh: a read barrier: waits until all currently committed entries are applied. Raises ``RaftdError``.
+        read_barrier: waits until all currently committed entries are applied. Raises ``RaftdError``.
         one_machine: whether this is a local cluster.
     """
 

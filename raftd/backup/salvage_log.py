@@ -61,7 +61,7 @@ class SalvagedLog:
         last: the last entry that the log is known to have contained. The entry itself may be corrupt.
         entries: the intact entries, including overwritten ones.
         corrected: entries that needed a single-bit correction. An intact copy in another log takes precedence.
-        replaced: the entries that a later leader overwrote.
+        overwritten: the entries that a later leader replaced.
         committed: entries known to be committed, by index.
         commit_index: the highest commit index in the log.
         intact: the result of a normal replay; None if the log is corrupt.

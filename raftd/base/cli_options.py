@@ -14,7 +14,7 @@ def build_options(specs: Mapping[str, tuple[Any, Any]]) -> list[Any]:
     They are built from a synthetic signature, because Typer's constructors change between versions.
 
     Args:
-        declared: maps each option name to its type and ``typer.Option(DEFAULT, ...)``.
+        specs: maps each option name to its type and ``typer.Option(DEFAULT, ...)``.
     """
 
     def command() -> None: ...

@@ -68,9 +68,9 @@ class NodeConfig(msgspec.Struct, frozen=True):
     ``join_file`` is not a setting. It supplies the node's identity and overrides some defaults.
 
     Attributes:
-        temporary: a worker without ``--data-dir``. Its directory is deleted on exit.
-        any_host: a worker without ``--listen``. It listens on the address that routes to the members.
-        any_port: a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
+        temporary: set for a worker without ``--data-dir``. Its directory is deleted on exit.
+        any_host: set for a worker without ``--listen``. It listens on the address that routes to the members.
+        any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
         ends_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
         error_file: where to record a fatal error (``raftd.base.last_error``).
     """

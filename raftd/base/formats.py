@@ -38,8 +38,8 @@ def check_format(subject: str, format_version: int, version: str) -> None:
     """Reject data in an unsupported format.
 
     Args:
-        what: describes the data in error messages, such as "the log".
-        number: its format number.
+        subject: describes the data in error messages, such as "the log".
+        format_version: the format it was written in.
         version: the raftd version that wrote it; empty if unknown.
 
     Raises:

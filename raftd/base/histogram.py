@@ -16,7 +16,7 @@ class Histogram:
     metrics are enabled.
 
     Args:
-        limits: inclusive upper bucket bounds, in ascending order. An overflow bucket is added.
+        bounds: inclusive upper bucket bounds, in ascending order. An overflow bucket is added.
 
     Attributes:
         counts: the number of observations per bucket.

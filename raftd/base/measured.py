@@ -11,7 +11,7 @@ class Usage(Struct, frozen=True, gc=False, array_like=True):
     """An attempt's resource usage. For a job, the highest memory peak and the total CPU time across its attempts.
 
     Attributes:
-        peak_memory_bytes: 0 if too small to measure.
+        peak_memory_bytes: the peak memory usage; 0 if too small to measure.
     """
 
     peak_memory_bytes: int = 0
@@ -24,9 +24,9 @@ class Measured(Struct, frozen=True, gc=False, array_like=True):
     Attributes:
         exit_status: by shell convention: 128 + N for signal N, and 126 or 127 if the program could not be started. None
             if unknown or if the task is not a program.
-        silent: it produced no output. Empty output is not replicated, so only this distinguishes it from lost output.
-        killed_after_grace: it was killed because it did not stop within its grace period.
-        files_deleted: the program succeeded and created files in its temporary directory, but returned none.
+        silent: whether it produced no output. Empty output is not replicated, so it would otherwise look lost.
+        killed_after_grace: whether it was killed because it did not stop within its grace period.
+        files_deleted: whether the program succeeded and created files in its temporary directory, but returned none.
         missing_module: the uninstalled module that made it fail before any of its calls ran.
     """
 

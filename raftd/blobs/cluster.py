@@ -150,8 +150,8 @@ class ClusterBlobs:
     """Writes blobs to a quorum, and reads them from any holder.
 
     Args:
-        name: this node's name.
-        drop: None for a worker. Workers are ephemeral, so they are never holders and may evict any blob.
+        node: this node's name.
+        drop: deregisters lost replicas. None for workers, which are ephemeral and therefore never holders.
     """
 
     def __init__(

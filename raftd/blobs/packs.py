@@ -58,7 +58,7 @@ _NAME = re.compile(r"(\d{10})\.(pack|index)")
 
 
 class PackEntry(Struct, frozen=True, gc=False):
-    """A blob's location: the pack number, and the offset and size of its data."""
+    """A blob's location: the pack id, and the offset and size of its data."""
 
     pack_id: int
     offset: int
@@ -92,7 +92,7 @@ class PackStore:
     """A data directory's small blobs. Thread-safe.
 
     Args:
-        directory: created if necessary; its parent must exist. Only one process may use it.
+        directory: the pack directory, created if necessary; its parent must exist. Only one process may use it.
         pack_bytes: the size at which the active pack is closed.
         read_only: never modify the disk. Only ``read`` and the non-blocking methods may be used.
 
@@ -135,7 +135,7 @@ class PackStore:
         return None if entry is None or entry.is_unreadable else entry.size_bytes
 
     def is_unreadable(self, digest: str) -> bool:
-        """Return whether the last read of a blob failed, or it may be in an unloaded pack. Does not block."""
+        """Return whether the last read of a blob failed, or it may be in an unreadable pack. Does not block."""
         entry = self.entry(digest)
         return bool(self._unreadable_packs) if entry is None else entry.is_unreadable
 
@@ -221,7 +221,7 @@ class PackStore:
         return True
 
     def scrub_next(self) -> None:
-        """Retry the unloaded packs, then verify every blob in the next pack. Must not be called concurrently."""
+        """Retry the unreadable packs, then verify every blob in the next pack. Must not be called concurrently."""
         self._load_packs()
         pack_ids = sorted({entry.pack_id for entry in self._entries.copy().values()})
         if pack_ids:
@@ -239,7 +239,7 @@ class PackStore:
         return entry is not None and not entry.is_unreadable
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
-        """Delete blobs, unless they have been stored or renewed since ``entries`` listed them."""
+        """Delete blobs, unless they have been stored or touched since ``entries`` listed them."""
         with self._lock:
             for digest, entry in blobs:
                 key = bytes.fromhex(digest)
@@ -367,7 +367,7 @@ class PackStore:
         matches = list(filter(None, map(_NAME.fullmatch, self._fs.listdir(self._directory))))
         packs = {int(match[1]) for match in matches if match[2] == "pack"}
         for match in matches:
-            # The listing is sorted, so this ends up as the highest number. Pack numbers are never reused.
+            # The listing is sorted, so this ends up as the highest id on disk. New packs get higher ids.
             self._active_id = int(match[1])
             if self._active_id not in packs and not self._read_only:
                 self._fs.unlink(self._index_path(self._active_id))

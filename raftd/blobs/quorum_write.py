@@ -18,12 +18,12 @@ class TransferTimeouts:
     """Timeouts for node-to-node transfers.
 
     Attributes:
-        hedge_delay_s: if a write of small blobs stalls for this long, hedge it to another node. A paused node never responds.
+        hedge_delay_s: hedge a write of small blobs after it stalls for this long, as it does on a paused node.
         stall_s: the same for a large blob, where an extra transfer would slow down the others. Readers also fail over
             to the next holder after this long.
         timeout_s: give up if no node has made progress for this long.
-        renew_interval_s: how often to renew a finished replica while other transfers are in flight. Must be well below the grace
-            period for unrecorded replicas in ``raftd.node.blob_gc``.
+        renew_interval_s: how often to renew a finished replica while other transfers are in flight. Must be well below
+            the grace period for unrecorded replicas in ``raftd.node.blob_gc``.
     """
 
     hedge_delay_s: float = 1.0

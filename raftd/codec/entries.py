@@ -116,7 +116,7 @@ def encode_conf_change(changes: Sequence[MembershipChange], format_version: int 
     """Encode membership changes.
 
     Args:
-        number: the cluster's active format.
+        format_version: the cluster's active format.
 
     Raises:
         ValueError: the changes cannot be combined in one entry, an integer exceeds 64 bits, or a change uses a feature

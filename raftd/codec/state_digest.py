@@ -12,8 +12,8 @@ class StateDigest(Struct, frozen=True):
     """The digest of a node's replicated state at a log index.
 
     Attributes:
-        index: 0 if the node has not computed a digest yet.
-        version: digests are only comparable within a version, because record definitions may differ.
+        index: the log index; 0 if the node has not computed a digest yet.
+        version: the raftd version. Digests of different versions are not comparable: record definitions may differ.
     """
 
     index: int = 0

@@ -22,7 +22,7 @@ else from the project.
     │   ├── NoLeader
     │   ├── NotLeader                 carries the leader's name and address, if known
     │   ├── NoQuorum                  the leader cannot reach a majority
-    │   ├── OutcomeUnknown            the leader changed before the command was committed
+    │   ├── OutcomeUnknown            the request may or may not have taken effect
     │   ├── DeadlinePassed
     │   ├── ShuttingDown
     │   ├── DiskFull
@@ -211,7 +211,7 @@ class LogsGone(NotFound):
 
 
 class Unavailable(RaftdError):
-    """The request may succeed later or on another node. Except for ``OutcomeUnknown``, it had no effect."""
+    """The request may succeed later or on another node. A proposal that may still commit raises ``OutcomeUnknown``."""
 
     code = "unavailable"
     exit_code = ExitCode.UNAVAILABLE
@@ -258,7 +258,7 @@ class NoQuorum(Unavailable):
 
 
 class OutcomeUnknown(Unavailable):
-    """The leader changed before the command was committed, so it may or may not take effect.
+    """The request may or may not take effect, because of a leader change, timeout, shutdown or lost connection.
 
     Retry with the same request id, which makes the command idempotent.
     """

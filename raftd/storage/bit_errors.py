@@ -24,7 +24,7 @@ def find_flipped_bit(message: bytes | memoryview, syndrome: int) -> int | None:
 
     Args:
         message: the message as read.
-        difference: the syndrome; must be nonzero.
+        syndrome: the stored checksum XOR the computed one; must be nonzero.
     """
     for position in range(len(message) - 1, -1, -1):
         if syndrome in _LAST_BYTE:

@@ -97,11 +97,11 @@ def init_directory(
 
     Args:
         path: a new, empty or partially initialised directory.
-        identity: its store id must never have been used before.
+        identity: the new identity, whose store id must never have been used before.
         hard_state: the initial term, vote and commit index.
         entries: a new cluster's initial entries, from index 1; empty for a store that will join a cluster.
         fs: defaults to the real file system.
-        fill: durably writes additional files, and must tolerate its own leftovers from a crash. If it raises, no store
+        populate: durably writes additional files, and must tolerate leftovers from a crash. If it raises, no store
             is created.
 
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``, and whatever ``populate`` raises.
@@ -244,7 +244,7 @@ class DataDirectory(OpenDirectory):
     Attributes:
         recovered: the log contents at startup.
         log: the WAL, for the storage thread.
-        snapshots: the newest one covers all compacted entries.
+        snapshots: the snapshot store, whose newest snapshot covers all compacted entries.
         starts: every start of this store, and the latest start of each peer.
         is_unconfirmed: whether this is a copy that the other members have yet to confirm as up to date. If so,
             ``incarnation`` is still that of the original's last start.
@@ -490,7 +490,7 @@ def init_worker(path: str, identity: Identity, key: bytes) -> None:
 
     Args:
         path: a new, empty or partially initialised directory.
-        identity: its store id must never have been used before.
+        identity: the new identity, whose store id must never have been used before.
         key: the worker's private key.
 
     Raises ``AlreadyInitialised``, ``DataDirectoryLocked``, ``StorageFailed``.

@@ -156,7 +156,7 @@ def is_copy(fs: FileSystem, directory: str, identity: Identity, saved: Incarnati
     """Return False for the directory in which the store last ran, and True for an acceptable copy of it.
 
     Args:
-        last: the last recorded incarnation.
+        saved: the last recorded incarnation.
         moved: whether the operator declares that this copy replaces the original. It must have been made after a clean
             shutdown, or it could be missing votes and entries that the cluster relies on.
 

@@ -24,7 +24,7 @@ class Start(NamedTuple):
 
     Attributes:
         incarnation: the highest incarnation seen; 0 if unknown.
-        number: the start's nonce; 0 if unknown.
+        nonce: the random id of the start; 0 if unknown.
     """
 
     incarnation: int = 0
@@ -42,7 +42,7 @@ class StartHistory:
         OSError: a file cannot be read.
 
     Attributes:
-        own: maps the nonce of each of this store's starts to its first incarnation.
+        own_nonces: maps the nonce of each of this store's starts to its first incarnation.
     """
 
     def __init__(self, fs: FileSystem, directory: str, incarnation: int) -> None:

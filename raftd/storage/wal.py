@@ -220,7 +220,7 @@ class Wal:
 
         Args:
             hard_state: the new hard state; None if unchanged.
-            entries: in append order. An entry at an existing index truncates the log from that index.
+            entries: the entries to append. An entry at an existing index truncates the log from that index.
             sync: False defers the write, if only the commit index has changed and nothing is waiting for it.
 
         Raises:
@@ -246,7 +246,7 @@ class Wal:
         at that point, the next startup completes the installation.
 
         Args:
-            snapshot: must already be published.
+            snapshot: a published snapshot.
             hard_state: the new hard state; None if unchanged.
             entries: the entries after the snapshot.
 

@@ -111,7 +111,7 @@ class StorageThread:
     """Writes a log in a background thread, which also runs the callbacks.
 
     Args:
-        log: owned exclusively by the thread from now on.
+        log: the log, which the thread owns exclusively from now on.
         on_done: called with a submission's number once it and all earlier ones are durable.
         on_failure: called at most once, with a fatal error. Nothing is written or reported afterwards, and the process
             must exit without acknowledging anything.
@@ -170,8 +170,8 @@ class StorageThread:
         """Enqueue the writes of one ``Ready`` without blocking. Only one thread may call this.
 
         Args:
-            number: the ``Ready``'s number; must increase.
-            hard_state: None if unchanged.
+            ready_number: the ``Ready``'s number; must increase.
+            hard_state: the new hard state; None if unchanged.
             entries: appended after truncating the log from the first one's index.
             must_sync: whether the hard state must be durable before ``on_done``. Entries always are.
             install: a received snapshot to install before the entries.
@@ -365,7 +365,7 @@ class LogStore:
     The node appends entries here after the storage thread has reported them durable.
 
     Args:
-        entries: contiguous, starting at ``base_index + 1``.
+        entries: the initial entries, contiguous and starting at ``base_index + 1``.
         base_index: the last compacted index, or 0.
         base_term: the term at ``base_index``.
     """
