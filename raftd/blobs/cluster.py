@@ -328,7 +328,7 @@ class ClusterBlobs:
         )
 
     async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], node: str) -> None:
-        async def count_bytes(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+        async def tally(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
             async for chunk in parts:
                 yield chunk
                 sent_bytes[node] += sum(map(len, chunk.values()))
@@ -337,10 +337,7 @@ class ClusterBlobs:
             if node == self._node:
                 await self.local.pin(group)
             else:
-                async with (
-                    aclosing(self.local.send(group, node)) as parts,
-                    aclosing(count_bytes(parts)) as sent,
-                ):
+                async with aclosing(self.local.send(group, node)) as parts, aclosing(tally(parts)) as sent:
                     await self._peers.push(node, [blob.ref for blob in group], sent)
             record_progress()
         sent_bytes[node] = sum(blob.ref.size_bytes for blob in blobs)

@@ -324,12 +324,11 @@ class PackStore:
             self._file = None
 
     def _add(self, digest: bytes, entry: PackEntry) -> None:
-        size_bytes = _HEADER_BYTES + entry.size_bytes
         previous = self._entries.get(digest)
         if previous is not None:
             self._packs[previous.pack_id].live_bytes -= _HEADER_BYTES + previous.size_bytes
         self._entries[digest] = entry
-        self._packs[entry.pack_id].live_bytes += size_bytes
+        self._packs[entry.pack_id].live_bytes += _HEADER_BYTES + entry.size_bytes
 
     # --- indexing and loading -----------------------------------------------------------------------------------
 

@@ -532,8 +532,7 @@ def _repair_tail(fs: FileSystem, scan: LogScan) -> File:
     If the process was killed before an fsync, or the fsync failed, the last complete record may exist only in the page
     cache. Earlier records are durable, because each is synced before the next is written.
     """
-    if scan.previous is not None:
-        previous = scan.previous
+    if (previous := scan.previous) is not None:
         seal, _ = encode_seal(number=previous.number, offset=previous.offset, chain=previous.chain)
         sealed = fs.open(previous.file)
         sealed.pwrite(seal, previous.offset)
