@@ -192,7 +192,7 @@ class WorkerGarbageCollector:
     def __init__(self, local: LocalBlobs, running: Callable[[], frozenset[FencingToken]]) -> None:
         self._local = local
         self._running = running
-        self._idle: list[ReplicaVersion] = []
+        self._idle: Sequence[ReplicaVersion] = []
         self._readers: frozenset[FencingToken] = frozenset()
         """The attempts that may still hold paths to the idle files."""
 

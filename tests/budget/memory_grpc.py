@@ -28,7 +28,7 @@ _servers: dict[str, _Server] = {}
 
 def use_memory() -> None:
     """Replace gRPC's servers and channels for the rest of this process."""
-    channel = TlsConfig.channel
+    channel = TlsConfig.channel_args
 
     def with_certificate(encryption: TlsConfig, *args: Any) -> tuple[str, bytes]:
         return channel(encryption, *args)[0], encryption.identity

@@ -187,7 +187,7 @@ def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) 
     leader = three.leader()
     follower = next(node for name, node in three.nodes().items() if name != leader)
     signed = [("authorization", f"Bearer {three.token}")]
-    with grpc.secure_channel(*three.encryption().channel(follower["address"], (), 0)) as channel:
+    with grpc.secure_channel(*three.encryption().channel_args(follower["address"], (), 0)) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:

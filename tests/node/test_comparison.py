@@ -35,7 +35,7 @@ class Comparisons(dict[int, ConsistencyChecker]):
         config = replace(member.parts.config, comparison_s=every_s)
         made = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
         member.wire.comparisons = self
-        self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose())]
+        self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose_checks())]
 
     def stop(self) -> None:
         for task in self._running:

@@ -383,7 +383,7 @@ class ThreadedCluster:
     def forget_changes(self) -> None:
         """Let all members forget the changes so far, as they do when they have too many. Watches then have a gap."""
         for node in self._members():
-            self.call(partial(node.member.change_feed.restart, self.index))
+            self.call(partial(node.member.change_feed.reset, self.index))
 
     def propose(self, *wanted: commands.Command) -> None:
         """Append commands to the log, in one entry. They must not be refused."""
