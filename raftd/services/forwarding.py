@@ -129,12 +129,12 @@ class Forwarder:
                     try:
                         # ``handler`` implements the same gRPC method, so the response types match.
                         return cast("Response", await self._forward(request, context, leader))
-                    except RpcFailed as rpc_error:
+                    except RpcFailed as status:
                         self._on_failure(
-                            rpc_error, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
+                            status, leader, _find_method(request.DESCRIPTOR.full_name), idempotent
                         )
                         if isinstance(cast("object", context), LocalContext):
-                            raise rpc_error.error() from None
+                            raise status.error() from None
                         raise
             except _RetryableError as retry:
                 failure = retry.error
@@ -209,25 +209,23 @@ class Forwarder:
         while self._node.leader in (0, leader.store_id):
             await self._node.leader_changed()
 
-    def _on_failure(
-        self, rpc_error: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool
-    ) -> None:
+    def _on_failure(self, status: RpcFailed, leader: RemoteNode, method: _Method, idempotent: bool) -> None:
         """Raise if the leader did not handle the RPC, or rejects this node altogether.
 
         Return normally for an application error, such as an unknown task.
         """
-        if rpc_error.peer_refused:
-            raise rpc_error.client_error(self._client.local.name, leader.name) from None
-        trailing = dict(rpc_error.trailing)
+        if status.peer_refused:
+            raise status.client_error(self._client.local.name, leader.name) from None
+        trailing = dict(status.trailing)
         code = trailing.get(ERROR_KEY)
         if code in SAFE_TO_RETRY:
-            raise _RetryableError(rpc_error.error()) from None
-        is_lost = BROKEN_KEY in trailing or (code is None and rpc_error.code in _TRANSPORT_CODES)
+            raise _RetryableError(status.error()) from None
+        is_lost = BROKEN_KEY in trailing or (code is None and status.code in _TRANSPORT_CODES)
         if idempotent and (is_lost or code == PeerUnreachable.code):
-            raise _RetryableError(rpc_error.error()) from None
+            raise _RetryableError(status.error()) from None
         if is_lost:
             raise OutcomeUnknown(
-                f"the leader {leader.name} was lost before it answered: {rpc_error.details}",
+                f"the leader {leader.name} was lost before it answered: {status.details}",
                 try_=method.unknown_outcome_hint,
             ) from None
 

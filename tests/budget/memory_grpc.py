@@ -33,7 +33,7 @@ def use_memory() -> None:
     def with_certificate(encryption: TlsConfig, *args: Any) -> tuple[str, bytes]:
         return channel(encryption, *args)[0], encryption.identity
 
-    replace(TlsConfig, channel=with_certificate)
+    replace(TlsConfig, channel_args=with_certificate)
     replace(grpc.aio, server=_Server, secure_channel=_Channel)
 
 

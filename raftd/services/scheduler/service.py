@@ -174,9 +174,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """
         if ownership.is_restricted():
             await self._member.forwarder.read_barrier(context)
-        denied = {
-            id_: denial for id_ in batch if (denial := ownership.validate_access(self._member.state, id_))
-        }
+        denied = {id_: err for id_ in batch if (err := ownership.validate_access(self._member.state, id_))}
         jobs = [[id_] for id_ in batch if id_ not in denied and id_.startswith("j")]
         tasks = [id_ for id_ in batch if id_ not in denied and not id_.startswith("j")]
         results: dict[str, pb.Affected] = {}
