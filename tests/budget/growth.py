@@ -38,8 +38,8 @@ class SteadyLoad(works.Works):
 if __name__ == "__main__":
     one_thread.replace(one_thread, LIMIT_S=86_400)
     one_thread.replace(tables, _PLAIN_PENDING=20)
-    one_thread.replace(works, Config=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
-    one_thread.replace(member_server, History=partial(ChangeFeed, 20))
+    one_thread.replace(works, NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
+    one_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
     for store in (streams.OutputStore, replicas.ReplicaStore):
         defaults = store.__init__.__defaults__ or ()
         store.__init__.__defaults__ = tuple(20 if one == streams.MAX_ATTEMPTS else one for one in defaults)
