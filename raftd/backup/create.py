@@ -139,7 +139,7 @@ class BackupCreator:
 
 
 def _build_manifest(state: State, *, without_results: bool) -> About:
-    counts = queries.counts(state)
+    counts = queries.count_tasks(state)
     return About(
         cluster_id=f"{state.cluster_id:016x}",
         epoch=state.epoch,

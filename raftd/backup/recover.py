@@ -218,7 +218,7 @@ def _recover(
             for blob in state.blob_names.values()
             if not blob.removed and blob_key(blob.digest) in blobs.missing
         ),
-        counts=queries.counts(state),
+        counts=queries.count_tasks(state),
         backup=backup,
     )
 
@@ -268,7 +268,9 @@ def _find_divergent(
         # Entries that conflict with committed ones are invalid, unless this log also committed them, which is possible
         # if a stale copy of a directory has voted.
         if common_index < log.last.index and not store.log.commit_index <= common_index < commit_index:
-            counts[store.identity.name] = queries.counts(_replay(fs, [store], log, log.last.index)[0].state)
+            counts[store.identity.name] = queries.count_tasks(
+                _replay(fs, [store], log, log.last.index)[0].state
+            )
     return counts
 
 

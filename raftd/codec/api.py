@@ -15,7 +15,7 @@ from raftd.base.measured import Measured
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import job_progress
-from raftd.scheduler.reads.demand import Demand, Offer
+from raftd.scheduler.reads.demand import Demand, WorkerOffer
 from raftd.scheduler.reads.explain import Explanation
 from raftd.scheduler.rules.request_ids import (
     graph_digest,
@@ -68,7 +68,7 @@ from raftd.wire.proto_mapper import ProtoMapper, parse_id
 
 TOKEN = ProtoMapper(FencingToken, pb.FencingToken)
 BLOB = ProtoMapper(BlobRef, pb.BlobRef)
-OFFER = ProtoMapper(Offer, pb.GetDemandRequest)
+OFFER = ProtoMapper(WorkerOffer, pb.GetDemandRequest)
 DEMAND = ProtoMapper(Demand, pb.GetDemandResponse)
 REUSED = ProtoMapper(ReusedTask, pb.ReusedTask)
 _ARRAY = ProtoMapper(ArraySpec, pb.Array)
@@ -445,7 +445,7 @@ def encode_job(job: Job, dates: Dates, spec: TaskSpec) -> pb.Job:
         job,
         graph=not job.kind,
         reused_count=len(job.reused),
-        title=job_progress.title(job, spec),
+        title=job_progress.job_title(job, spec),
         submitted_at_ms=dates.date_ms(job.submitted_at_ms),
         finished_at_ms=dates.date_ms(job.finished_at_ms),
     )

@@ -176,7 +176,7 @@ class Leadership:
         """Place new tasks in the same entry that creates them (``planner.place_new_tasks``)."""
         if not self.leases.active or self.last_plan.wasted_probes >= MIN_COOLDOWN_MS * PROBES_PER_COOLDOWN_MS:
             return ()
-        view = PlanningView(self._member.state, self._in_flight, last=self.last_plan)
+        view = PlanningView(self._member.state, self._in_flight, memo=self.last_plan)
         observations = Observations(disconnected=self._detached_nodes())
         now_ms = self._member.cluster_clock.now_ms()
         extra = tuple(map(self._annotate, place_new_tasks(view, observations, batch, now_ms)))

@@ -180,7 +180,7 @@ class MemberMetrics:
         state, is_leader = self.member.state, self.member.node.is_leader
         tasks, queued, nodes, blobs = {}, {}, {}, {}
         if is_leader:
-            counts = queries.counts(state)
+            counts = queries.count_tasks(state)
             tasks = {"pending": counts.pending, "running": counts.running}
             ready: Counter[str] = Counter()
             for task_class, keys in state.indexes.queue.items():

@@ -338,7 +338,7 @@ class BlobsService(MemberService, BlobsServicer):
         await self._member.node.read_barrier(timeout=remaining_s(context))
         state = self._member.state
         voters = blob_replication.live_voters(state, self._member.cluster_clock.now_ms())
-        page = queries.blob_page(
+        page = queries.list_blobs(
             state,
             after=request.page_token,
             limit=min(request.page_size or DEFAULT_PAGE, MAX_PAGE),

@@ -37,7 +37,7 @@ class SteadyLoad(works.Works):
 
 if __name__ == "__main__":
     one_thread.replace(one_thread, LIMIT_S=86_400)
-    one_thread.replace(tables, _PLAIN_PENDING=20)
+    one_thread.replace(tables, _MAX_DECODED_PENDING=20)
     one_thread.replace(works, NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
     one_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
     for store in (streams.OutputStore, replicas.ReplicaStore):

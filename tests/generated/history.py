@@ -138,7 +138,7 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
         for name, value in vars(module).items():
             # The others are the ranges of types, or of the clock.
             if isinstance(value, int) and re.fullmatch(
-                r"_?MAX_(?!U64|ORDER|TIME_MS|CLOCK)\w+|_PLAIN_PENDING|_BLOCK|_INLINE_SPEC_BYTES"
+                r"_?MAX_(?!U64|ORDER|TIME_MS|CLOCK)\w+|_BLOCK|_INLINE_SPEC_BYTES"
                 r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
                 name,
             ):
@@ -320,7 +320,7 @@ class GeneratedHistory:
     def _next_stage(self) -> None:
         """Submit work that continues a task or its job, as the stages of a pipeline do."""
         random = self._random
-        running = [row.task for row in queries.executing(self._state)]
+        running = [row.task for row in queries.executing_rows(self._state)]
         latest = list(islice(self._state.tasks.values_down_from(self._state.next_task_id), 8))
         if not latest:
             return
@@ -376,7 +376,7 @@ class GeneratedHistory:
     def _work(self) -> None:
         """Let the running tasks end, most of them with files, and start the next ones."""
         commands: list[Command] = []
-        for row in queries.executing(self._state):
+        for row in queries.executing_rows(self._state):
             outcome = AttemptOutcome.SUCCEEDED if self._random.random() < 0.8 else AttemptOutcome.FAILED
             end = Vacate(row.task.id, row.attempt.number, row.attempt.token, outcome, output_files=_FILES)
             commands.append(self._variation(end) if self._random.random() < 0.2 else end)
@@ -473,7 +473,7 @@ def _check_answer(response: Message) -> None:
 
 def _check_assignment(effect: Assigned) -> None:
     """Check that the message to a node fits, also if it is full of such assignments."""
-    one = queries.assignment(effect.task)
+    one = queries.build_assignment(effect.task)
     count = min(MAX_PER_MESSAGE, max(1, MESSAGE_BYTES // assignment_bytes(one)))
     size_bytes = DOWN.to_message(AttachDown(start=(one,))).ByteSize()
     assert count * size_bytes <= MAX_MESSAGE_BYTES, f"{count} such assignments do not fit into a message"

@@ -94,12 +94,12 @@ def test_a_schedule_does_not_start_or_expire_and_its_run_is_a_copy_with_the_date
     world = Scheduled(new_schedule("30 * * * *", name="backup", queue_timeout_ms=5))
     world.later(HOUR)
     assert not world.plan()
-    assert queries.counts(world.state).pending == 0
+    assert queries.count_tasks(world.state).pending == 0
     assert not world.due(NOON + 30 * MINUTE - 1)
     world.tick(NOON + 30 * MINUTE + 200, ends=False)
     world.place()
     assert (world.task(1).state, world.task(2).spec.name) == (TaskState.SCHEDULED, "backup")
-    assert queries.assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
+    assert queries.build_assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
 
 
 def test_an_array_cannot_reuse_a_schedule() -> None:

@@ -228,8 +228,8 @@ RESERVATIONS = (
         (
             Edit(
                 REGISTRATION,
-                "for task_id in node.task_ids if task_id not in kept",
-                "for task_id in node.occupants if task_id not in kept",
+                "for task_id in node.task_ids if task_id not in exclude",
+                "for task_id in node.occupants if task_id not in exclude",
             ),
         ),
         checks=WHERE,
@@ -328,7 +328,7 @@ OPERATIONS = (
     Mutant(
         "retry an unfinished task",
         "only ended tasks are retried",
-        (Edit("raftd/scheduler/rules/retries.py", "if not old.state.terminal:", "if False:"),),
+        (Edit("raftd/scheduler/rules/retries.py", "if not task.state.terminal:", "if False:"),),
         checks=WHERE,
         tests=PURGE_TESTS,
     ),
@@ -339,7 +339,7 @@ OPERATIONS = (
             Edit(
                 "raftd/scheduler/rules/settings.py",
                 "            return rejection\n        values[name]",
-                "            state.change_settings(replace(old, **values))\n"
+                "            state.change_settings(replace(current, **values))\n"
                 "            return rejection\n        values[name]",
             ),
         ),
@@ -376,7 +376,7 @@ STEERING = (
     Mutant(
         "cancel a job without its retries",
         "a job includes its retries",
-        (Edit("raftd/scheduler/rules/cancellation.py", " + _stop_retries(ctx, task, reason)", ""),),
+        (Edit("raftd/scheduler/rules/cancellation.py", " + _stop_retries(ctx, target, reason)", ""),),
         checks=(TESTS,),
         tests=("tests/scheduler/test_steering.py",),
     ),

@@ -205,7 +205,7 @@ MUTANTS = (
     Mutant(
         "remove the last voter",
         "at least one voter is left",
-        (Edit(MEMBERSHIP, "    if not any(after.values()):\n", "    if False:\n"),),
+        (Edit(MEMBERSHIP, "    if not any(is_voter.values()):\n", "    if False:\n"),),
         checks=WHERE,
         tests=MEMBER_TESTS,
     ),
@@ -238,7 +238,7 @@ MUTANTS = (
         "no result of a rule depends on whether equal records are one object",
         (
             Edit(RETURNED, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
-            Edit(RETURNED, "self._add(*key)", "self._add(*key[1:])"),
+            Edit(RETURNED, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),
         ),
         checks=(TESTS,),
         tests=("tests/generated/test_generated.py",),

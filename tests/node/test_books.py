@@ -27,7 +27,7 @@ from raftd.node.role import LeadershipState
 from raftd.raft.ready import ReadState
 from raftd.raft.types import Role, SoftState
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.rules.submit_batching import merge
+from raftd.scheduler.rules.submit_batching import merge_submits
 from raftd.scheduler.state.commands import Cancel, Vacate
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.model import (
@@ -153,7 +153,7 @@ async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> 
     book = ProposalTracker()
     for _ in range(3):
         proposal = a_proposal()
-        proposal.commands = tuple(merge(numbered(MAX_CLIENT_COMMANDS // 2)))
+        proposal.commands = tuple(merge_submits(numbered(MAX_CLIENT_COMMANDS // 2)))
         book.add(proposal)
     assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
 

@@ -511,7 +511,7 @@ class Historian:
 
     def _reserve(self, state: State) -> Command:
         """Reserve a pending task on an occupied slot."""
-        waiting, busy = queries.next_pending(state, 5), queries.executing(state)
+        waiting, busy = queries.next_pending(state, 5), queries.executing_rows(state)
         if not waiting or not busy:
             return self._submit(state)
         row = self._random.choice(busy)

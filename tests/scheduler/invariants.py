@@ -498,7 +498,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         if not task.state.terminal:
             fresh.inputs.count(task, +1)
     for job in state.jobs.values():
-        fresh.count_job(job, +1)
+        fresh.account_job(job, +1)
         if job.is_unfinished:
             fresh.unfinished_jobs.add(job.id)
     for node in state.nodes.values():

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.api import encode_task
-from raftd.scheduler.reads.queries import assignment, blob_page
+from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
 from raftd.scheduler.state.commands import ForgetBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
 from raftd.scheduler.state.file_names import SURROUNDINGS, name_for_index
@@ -91,7 +91,7 @@ def test_in_an_array_a_file_can_be_for_one_index() -> None:
     for offset, own in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
         world.occupy(reply.first_task_id + offset)
         task = world.task(reply.first_task_id + offset)
-        assert assignment(task).files == {"all": DIGEST, **own}
+        assert build_assignment(task).files == {"all": DIGEST, **own}
         assert encode_task(task, world.state.dates).files == {"all": DIGEST, **own}
         world.end(task.id)
 
@@ -143,15 +143,15 @@ def test_blobs_are_listed_in_pages_each_once() -> None:
     found: list[str] = []
     after = ""
     while True:
-        page = blob_page(world.state, after=after, limit=7)
+        page = list_blobs(world.state, after=after, limit=7)
         found += [row.record.ref.digest for row in page.blobs]
         after = page.next_after
         if not after:
             break
     assert sorted(found) == digests
-    (named,) = blob_page(world.state, after="", limit=7, name_prefix="frames/").blobs
+    (named,) = list_blobs(world.state, after="", limit=7, name_prefix="frames/").blobs
     assert (named.record.ref.digest, named.names, named.ref_count) == (digests[3], ("frames/1",), 1)
-    only_unused = blob_page(world.state, after="", limit=100, unused=True).blobs
+    only_unused = list_blobs(world.state, after="", limit=100, unused=True).blobs
     assert digests[3] not in [row.record.ref.digest for row in only_unused]
 
 

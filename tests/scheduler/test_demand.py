@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from raftd.errors import InvalidRequest
-from raftd.scheduler.reads.demand import MAX_WORKERS, Offer, demand
+from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
 from raftd.scheduler.state.model import ArraySpec, Dependency, Needs, TaskSpec
 from tests.scheduler.world import SchedulerWorld, submission
 
-OFFER = Offer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
+OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
 
 
 def submit(world: SchedulerWorld, count: int, at_once: int = 0, kind: str = "noop", **fields: Any) -> None:
@@ -17,8 +17,8 @@ def submit(world: SchedulerWorld, count: int, at_once: int = 0, kind: str = "noo
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 
-def workers(world: SchedulerWorld, offer: Offer = OFFER) -> int:
-    return demand(world.state, offer, world.now_ms).workers
+def workers(world: SchedulerWorld, offer: WorkerOffer = OFFER) -> int:
+    return estimate_demand(world.state, offer, world.now_ms).workers
 
 
 @pytest.fixture
@@ -60,7 +60,9 @@ def test_nine_tasks_fill_workers_by_all_that_they_need(
 )
 def test_tasks_that_the_worker_could_not_run_are_only_reported(world: SchedulerWorld, fields: Any) -> None:
     submit(world, 9, **fields)
-    found = demand(world.state, Offer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms)
+    found = estimate_demand(
+        world.state, WorkerOffer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms
+    )
     assert found.workers == 0
     assert [(one.task_id, one.count, bool(one.reasons)) for one in found.classes] == [(1, 9, True)]
 
@@ -75,7 +77,7 @@ def test_a_limit_counts_running_tasks_and_all_classes(world: SchedulerWorld) -> 
     for owner in ("anna", "bob"):
         submit(world, 5, needs=Needs(limits=(("db", 3),)), owner=owner)
     world.occupy(1)
-    assert workers(world, Offer(1)) == 2
+    assert workers(world, WorkerOffer(1)) == 2
 
 
 def test_tasks_count_only_when_they_may_start(world: SchedulerWorld) -> None:
@@ -83,11 +85,11 @@ def test_tasks_count_only_when_they_may_start(world: SchedulerWorld) -> None:
     world.submit_after(Dependency(1))
     assert workers(world) == 0
     world.later(1_000)  # without a free slot, no entry follows that would move the task into the queue
-    assert workers(world, Offer(1)) == 1
+    assert workers(world, WorkerOffer(1)) == 1
 
 
 def test_the_work_for_an_answer_is_bounded(world: SchedulerWorld) -> None:
     submit(world, 100)
-    assert workers(world, Offer(1)) == MAX_WORKERS
+    assert workers(world, WorkerOffer(1)) == MAX_WORKERS
     with pytest.raises(InvalidRequest):
-        workers(world, Offer(1 << 31))
+        workers(world, WorkerOffer(1 << 31))

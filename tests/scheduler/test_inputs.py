@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
 from raftd.scheduler.state.model import (
@@ -53,7 +53,7 @@ def test_a_payload_is_kept_until_its_task_has_succeeded() -> None:
     assert record is not None
     assert record.holders == ("n1", "n2")
     world.occupy(task_id)
-    assert assignment(world.task(task_id)).payload_ref == REF
+    assert build_assignment(world.task(task_id)).payload_ref == REF
     world.end(task_id, AttemptOutcome.FAILED)
     assert world.state.blob(REF.digest) is not None
     world.later(60_000)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.scheduler.rules.key_rotation import next_step
+from raftd.scheduler.rules.key_rotation import next_phase
 from raftd.scheduler.state.model import Keys
 
 
@@ -10,7 +10,7 @@ from raftd.scheduler.state.model import Keys
 def test_a_renewal_ends_only_if_no_member_was_removed_meanwhile(removed_count: int, end: Keys | None) -> None:
     keys = Keys(("old", "new"), "new", removed_count=1)
     for trusted in (("new", "old"), ("new",)):
-        after = next_step(keys, removed_count)
+        after = next_phase(keys, removed_count)
         assert after == Keys(trusted, "new", 1)
         keys = after
-    assert next_step(keys, removed_count) == end
+    assert next_phase(keys, removed_count) == end

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.reads.queries import TaskCounts, counts
+from raftd.scheduler.reads.queries import TaskCounts, count_tasks
 from raftd.scheduler.state.commands import Expire, SetPriority
 from raftd.scheduler.state.model import (
     ArraySpec,
@@ -64,7 +64,7 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     assert reply == Affected(10, None)
     assert job_of(world) == (0, 0, 0, 0, 10)
     assert len(world.state.tasks) == 3
-    assert counts(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
+    assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
 
 def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:

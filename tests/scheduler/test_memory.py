@@ -47,7 +47,7 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
     finished_bytes: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tables, "_PLAIN_PENDING", 0)  # measure what each task needs if there are many
+    monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)  # measure what each task needs if there are many
     machine = StateMachine()
     machine.apply_genesis(1, GENESIS)
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftd.codec.entries import encode_batch
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.rules.submission import accepts_all
-from raftd.scheduler.rules.submit_batching import merge, split, split_replies
+from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, unmerge
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
@@ -25,7 +25,7 @@ def numbered(count: int, spec: TaskSpec = NOOP) -> list[Submit]:
 
 
 def test_the_common_part_is_in_the_log_once() -> None:
-    (command,) = merge(numbered(100))
+    (command,) = merge_submits(numbered(100))
     assert encode_batch(Batch(Header(1, 1), (command,))).count(b"the common part") == 1
 
 
@@ -33,22 +33,22 @@ def test_only_similar_neighbours_are_merged() -> None:
     a, b, c, d = numbered(4)
     other = submission("other", replace(NOOP, owner="ben"))
     arrays = [submission(name, NOOP, ArraySpec(0, 1)) for name in "xy"]
-    merged = merge([a, b, other, c, Cancel(1), d, *arrays])
+    merged = merge_submits([a, b, other, c, Cancel(1), d, *arrays])
     assert merged[1:] == [other, c, Cancel(1), d, *arrays]
     assert isinstance(merged[0], Submit)
-    assert split(merged[0]) == [a, b]
+    assert unmerge(merged[0]) == [a, b]
 
 
 def test_submissions_with_other_dependencies_are_not_merged() -> None:
     a, b, c = numbered(3)
     wanted = [a, replace(b, after=(Dependency(1),)), replace(c, after=(Dependency(2),))]
-    assert merge(wanted) == wanted
+    assert merge_submits(wanted) == wanted
 
 
 def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
     world, wanted = SchedulerWorld(["n1"], settings=Settings(max_queue=3)), numbered(5)
     world.accept(wanted[4])
-    replies = split_replies(world.apply(*merge(wanted)).replies)
+    replies = split_replies(world.apply(*merge_submits(wanted)).replies)
     assert replies[:2] == [Accepted(2, 1), Accepted(3, 1)]
     assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["queue_full"] * 2
     assert replies[4] == Accepted(1, 1, duplicate=True)
@@ -56,7 +56,9 @@ def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
 
 def test_an_empty_queue_accepts_any_inputs_only_of_the_first_submission() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
-    replies = split_replies(world.apply(*merge(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies)
+    replies = split_replies(
+        world.apply(*merge_submits(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies
+    )
     assert [type(reply) for reply in replies] == [Accepted, Rejection]
 
 
@@ -64,7 +66,7 @@ def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() ->
     world, wanted = SchedulerWorld(["n1"], slots=4), numbered(3)
     world.accept(wanted[1])
     world.do(Cancel(1))
-    batch = merge(wanted)
+    batch = merge_submits(wanted)
     starts = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), batch, world.now_ms)
     replies = world.apply(*batch, *starts, OccupyNew(0, 3, "n1", 1, 3)).replies
     assert [getattr(reply, "task_id", None) for reply in replies[1:]] == [2, None, 3, None]
@@ -111,9 +113,9 @@ def test_merging_changes_no_reply_no_effect_and_no_state(groups: list[Any], is_b
             submission(name, replace(spec, args=args, payload=payload, payload_ref=ref), after=after)
             for name, args, payload, ref in members
         ]
-        (command,) = merge(wanted)
+        (command,) = merge_submits(wanted)
         assert isinstance(command, Submit)
-        assert split(command) == wanted
+        assert unmerge(command) == wanted
         is_new = len({one.request_id for one in wanted}) == len(wanted)
         is_certain = is_new and accepts_all(together.state, command)
         expected, found = alone.apply(*wanted), together.apply(command)

@@ -169,7 +169,7 @@ def test_only_ended_tasks_are_encoded_at_once(state: TaskState) -> None:
 
 
 def test_if_many_tasks_are_pending_the_oldest_are_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "_PLAIN_PENDING", 3)
+    monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 3)
     table = TaskTable()
     pending = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, "", 0, 1)
     for task_id in range(1, 4):

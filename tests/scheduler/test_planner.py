@@ -340,7 +340,7 @@ def world_with(pending: int, nodes: int) -> SchedulerWorld:
     if small:
         commands.append(submission("bulk", TaskSpec("noop"), ArraySpec(0, small - 1)))
     apply_unchecked(world, *commands)
-    assert queries.counts(world.state).pending == pending
+    assert queries.count_tasks(world.state).pending == pending
     return world
 
 

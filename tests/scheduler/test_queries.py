@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.scheduler.reads import queries
-from raftd.scheduler.reads.search import Search
+from raftd.scheduler.reads.search import TaskMatcher
 from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.placeholders import task_args
 from tests.scheduler.world import SchedulerWorld, submission
@@ -15,7 +15,7 @@ def test_the_two_tables() -> None:
     world = SchedulerWorld(["n2", "n1"], slots=2)
     task_id = world.submit()
     world.occupy(task_id, "n2", 1)
-    (row,) = queries.executing(world.state)
+    (row,) = queries.executing_rows(world.state)
     assert (row.node, row.slot, row.task.id, row.attempt.number) == ("n2", 1, task_id, 1)
     assert [(node.name, node.slots_free) for node in queries.free_nodes(world.state)] == [
         ("n1", 2),
@@ -29,11 +29,11 @@ def test_counts_follow_the_states() -> None:
     world.run(a)
     world.run(b, AttemptOutcome.FAILED)
     world.cancel(c)
-    assert queries.counts(world.state) == queries.TaskCounts(
+    assert queries.count_tasks(world.state) == queries.TaskCounts(
         pending=1, running=0, succeeded=1, failed=1, cancelled=1
     )
     world.occupy(d)
-    assert queries.counts(world.state).running == 1
+    assert queries.count_tasks(world.state).running == 1
 
 
 @given(st.integers(1, 7), st.sets(st.sampled_from(TaskState)), st.booleans(), st.booleans())
@@ -53,7 +53,7 @@ def test_pages_put_together_are_the_whole_list(
     world.occupy(1, "n2")
     found, after, rounds = [], 0, 0
     while True:
-        page = queries.task_page(
+        page = queries.list_tasks(
             world.state,
             after=after,
             limit=limit,
@@ -86,7 +86,7 @@ def test_pages_of_jobs_put_together_are_the_whole_list(
     found: list[int] = []
     after: int | None = 0
     while after is not None:
-        page = queries.job_page(
+        page = queries.list_jobs(
             world.state, after=after, limit=limit, unfinished_only=unfinished_only, newest_first=newest_first
         )
         found += [job.id for job in page.jobs]
@@ -101,7 +101,7 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 9_999)))
     rare = world.accept(submission("rare", TaskSpec("noop", name="rare"))).first_task_id
     pages, after = 1, 0
-    while not (page := queries.task_page(world.state, after=after, name="rare")).tasks:
+    while not (page := queries.list_tasks(world.state, after=after, name="rare")).tasks:
         assert page.next_after is not None
         assert page.next_after - after <= queries.MAX_SCANNED
         pages, after = pages + 1, page.next_after
@@ -120,7 +120,7 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
 def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
     world = SchedulerWorld(["n1"])
     world.accept(submission(world.new_request_id(), spec, ArraySpec(0, 199)))
-    page = queries.task_page(world.state, search=Search(name_pattern, text, lambda task: task))
+    page = queries.list_tasks(world.state, search=TaskMatcher(name_pattern, text, lambda task: task))
     assert page.tasks == ()
     assert page.next_after in range(1, 199)
 
@@ -130,17 +130,17 @@ def test_one_page_finds_rare_ends_among_many_tasks() -> None:
     last = queries.MAX_SCANNED + 1_000
     world.submit_array(last)
     world.cancel(last)
-    page = queries.task_page(world.state, states=[TaskState.FAILED, TaskState.CANCELLED])
+    page = queries.list_tasks(world.state, states=[TaskState.FAILED, TaskState.CANCELLED])
     assert [task.id for task in page.tasks] == [last]
     assert page.next_after is None
 
 
 def test_pages_without_matches_are_empty() -> None:
     world = SchedulerWorld(["n1"])
-    assert queries.task_page(world.state, job_id=5).tasks == ()
-    assert queries.task_page(world.state, after=10**9).tasks == ()
+    assert queries.list_tasks(world.state, job_id=5).tasks == ()
+    assert queries.list_tasks(world.state, after=10**9).tasks == ()
     assert world.state.jobs.get(5) is None
-    assert queries.assignments(world.state, "n9") == ()
+    assert queries.node_assignments(world.state, "n9") == ()
 
 
 def test_the_next_pending_are_in_the_order_in_which_they_are_placed() -> None:
@@ -168,7 +168,7 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
     job = world.accept(submission("job", spec, ArraySpec(7, 9)))
     task_id = job.task_ids[1]
     token = world.occupy(task_id, slot=1).token
-    (found,) = queries.assignments(world.state, "n1")
+    (found,) = queries.node_assignments(world.state, "n1")
     assert found.args == ("8", "--seed=88", "plain")
     assert (found.task_id, found.attempt, found.token, found.slot) == (task_id, 1, token, 1)
     assert (found.payload, found.env, found.array_index, found.job_id) == (
@@ -179,7 +179,7 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
     )
     assert found.stop is None
     world.cancel(task_id)
-    assert queries.assignments(world.state, "n1")[0].stop is StopReason.CANCELLED
+    assert queries.node_assignments(world.state, "n1")[0].stop is StopReason.CANCELLED
 
 
 def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
@@ -187,7 +187,7 @@ def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
     task_id = world.submit(retries=1)
     for is_last in (False, True):
         world.occupy(task_id)
-        assert queries.assignment(world.task(task_id)).is_last is is_last
+        assert queries.build_assignment(world.task(task_id)).is_last is is_last
         world.end(task_id, AttemptOutcome.FAILED)
         world.later(60_000)
 

@@ -61,7 +61,7 @@ def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
 
 def test_a_reserved_task_is_shown_as_pending() -> None:
     world, _ = world_with_line(3)
-    assert queries.counts(world.state).pending == 2
+    assert queries.count_tasks(world.state).pending == 2
     job = world.submit_array(2)
     world.reserve(job.first_task_id)
     assert job.job_id is not None
@@ -136,7 +136,7 @@ def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
     world.occupy(tasks[1], slot=0)
     for task_id, slot in ((tasks[2], 1), (tasks[3], 0), (tasks[4], 1)):
         world.reserve(task_id, slot=slot)
-    wanted = queries.assignments(world.state, "n1")
+    wanted = queries.node_assignments(world.state, "n1")
     assert [(each.slot, each.task_id) for each in wanted] == [
         (0, tasks[1]),
         (0, tasks[3]),

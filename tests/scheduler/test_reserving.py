@@ -343,7 +343,7 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
 
 
 def placed_at_once(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
-    view = PlanningView(leader.world.state, leader.in_flight, last=leader.world.last_plan)
+    view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.last_plan)
     commands = place_new_tasks(view, Observations(disconnected=leader.silent), batch, leader.world.now_ms)
     leader.in_flight.add(commands)
     return [(each.position, each.offset, each.node, each.slot) for each in commands]

@@ -20,7 +20,7 @@ from tests.support import calls_of
 
 @pytest.fixture(autouse=True)
 def many_tasks_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "_PLAIN_PENDING", 0)
+    monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)
 
 
 def snapshot_of(state: State) -> list[bytes]:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules import retention, upstream_files
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import ForgetBlobs, GraphEdge, GraphTask, Purge, RecordBlob
@@ -60,7 +60,7 @@ def submit(
 def files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
     """Return the files that a pending task will get, as numbers of their blobs."""
     world.occupy(task_id)
-    found = {name: int(one, 16) for name, one in assignment(world.task(task_id)).files.items()}
+    found = {name: int(one, 16) for name, one in build_assignment(world.task(task_id)).files.items()}
     world.end(task_id, AttemptOutcome.WITHDRAWN)
     return found
 
@@ -478,7 +478,7 @@ class Pipelines:
         if not running:
             return
         task = self.random.choice(running)
-        assert {int(one, 16) for one in assignment(task).files.values()} == self.wanted[task.id]
+        assert {int(one, 16) for one in build_assignment(task).files.values()} == self.wanted[task.id]
         self.checked_count += len(self.wanted[task.id])
         assert all(self.world.state.blob(digest(number)) is not None for number in self.wanted[task.id])
         if self.random.random() < 0.1:

@@ -15,7 +15,7 @@ def test_one_attempt_can_occupy_several_slots() -> None:
     world.occupy(task_id, "n1", 0, 2, 3)
     assert world.executing() == {("n1", slot): task_id for slot in (0, 2, 3)}
     assert world.free() == {"n1": 1}
-    (wanted,) = queries.assignments(world.state, "n1")
+    (wanted,) = queries.node_assignments(world.state, "n1")
     assert (wanted.slot, wanted.extra_slots) == (0, (2, 3))
     assert world.attempt(task_id).slots == (0, 2, 3)
 

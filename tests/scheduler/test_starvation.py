@@ -48,7 +48,7 @@ def end_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
 
 
 def has_spare_slots(world: SchedulerWorld) -> bool:
-    view = PlanningView(world.state, InFlight(), last=world.last_plan)
+    view = PlanningView(world.state, InFlight(), memo=world.last_plan)
     kept = sum(
         held.task_class.slots for held in current_holds(view, Observations(), world.now_ms) if held.node
     )

@@ -70,7 +70,7 @@ def test_both_jobs_count_the_retry_and_the_reused_task() -> None:
     for job in world.state.jobs.values():
         assert counts(world, job.id) == (0, 0, 2, 0, 0)
         assert job_progress.current_task_ids(world.state, job) == [3, 2]
-        assert [task.id for task in queries.task_page(world.state, job_id=job.id).tasks] == [2, 3]
+        assert [task.id for task in queries.list_tasks(world.state, job_id=job.id).tasks] == [2, 3]
 
 
 @pytest.mark.parametrize(("job_id", "reached"), [(1, [2, 3]), (2, [3])])
@@ -127,7 +127,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     for task_id in (1, 3, 4):
         assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
     assert "`raftctl resume j1`" in explain(world.state, world.task(4), world.now_ms).summary
-    [row] = job_progress.unfinished(world.state, world.now_ms, 9)
+    [row] = job_progress.list_progress(world.state, world.now_ms, 9)
     assert (row.job.paused, row.left_ms) == (True, None)
     world.do(SetPaused(False, job_id=1))
     assert {world.run(task_id) for task_id in (1, 3, 4, 5)} == {TaskState.SUCCEEDED}

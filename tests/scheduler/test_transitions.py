@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.occupy_vacate import CHARGES, TRANSITIONS, Charge, backoff_ms, mix
+from raftd.scheduler.rules.occupy_vacate import CHARGES, TRANSITIONS, Charge, backoff_ms, splitmix64
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
 from raftd.scheduler.state.model import (
     AttemptOutcome,
@@ -158,5 +158,5 @@ def test_the_backoff_doubles_up_to_its_limit() -> None:
 
 
 def test_tasks_get_different_delays_from_one_random_number() -> None:
-    assert len({mix(7, task_id) for task_id in range(1_000)}) == 1_000
-    assert all(0 <= mix(2**64 - 1, task_id) < 2**64 for task_id in range(100))
+    assert len({splitmix64(7, task_id) for task_id in range(1_000)}) == 1_000
+    assert all(0 <= splitmix64(2**64 - 1, task_id) < 2**64 for task_id in range(100))

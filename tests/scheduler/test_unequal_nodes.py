@@ -6,7 +6,7 @@ from raftd.base.measured import Measured
 from raftd.leader.attach.results import vacate_command
 from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
-from raftd.scheduler.reads.demand import Offer, demand
+from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptEnded
@@ -51,8 +51,8 @@ def test_a_call_goes_only_to_nodes_with_its_python() -> None:
     assert world.executing() == {("n2", 0): first}
     summary = explain(world.state, world.task(lonely), world.now_ms).summary
     assert summary == "t1 waits for a node with Python 3.13; the nodes have 3.11 (n1, n3) and 3.12 (n2)"
-    assert demand(world.state, Offer(1), world.now_ms).workers == 2
-    assert demand(world.state, Offer(1, (("python", "3.13"),)), world.now_ms).workers == 1
+    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
+    assert estimate_demand(world.state, WorkerOffer(1, (("python", "3.13"),)), world.now_ms).workers == 1
 
 
 def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
@@ -60,10 +60,10 @@ def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
     first = lacks(world, call(world), "n1")
     assert (first.state, first.failures) == (TaskState.PENDING, 0)
     world.place()
-    view = PlanningView(world.state, InFlight(), last=world.last_plan)
+    view = PlanningView(world.state, InFlight(), memo=world.last_plan)
     assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
     second, other = call(world), call(world, replace(CALL, program="b"))
-    verdict = explain(world.state, world.task(second), world.now_ms, last=world.last_plan).nodes[0]
+    verdict = explain(world.state, world.task(second), world.now_ms, memo=world.last_plan).nodes[0]
     assert "lacked a module" in verdict.reasons[0]
     world.place()
     assert world.executing() == {("n1", 0): other, ("n2", 0): first.id}

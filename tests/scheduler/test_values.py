@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.model import ArraySpec, TaskSpec, Value
 from raftd.scheduler.state.placeholders import MAX_TITLE_CHARS, MODIFIERS, fill, task_args, task_title
 from tests.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
@@ -84,8 +84,8 @@ def test_each_task_gets_its_values() -> None:
         ("0.01", "5"),
     ]
     world.occupy(3)
-    assert assignment(world.task(3)).outputs == ("0.01.csv",)
-    assert assignment(world.task(3)).args == ("--lr", "0.01", "3")
+    assert build_assignment(world.task(3)).outputs == ("0.01.csv",)
+    assert build_assignment(world.task(3)).args == ("--lr", "0.01", "3")
 
 
 def test_a_retry_keeps_the_values() -> None:

@@ -344,13 +344,13 @@ class SchedulerWorld:
         return [task.id for task in queries.next_pending(self.state, limit)]
 
     def executing(self) -> dict[tuple[str, int], int]:
-        return {(row.node, row.slot): row.task.id for row in queries.executing(self.state)}
+        return {(row.node, row.slot): row.task.id for row in queries.executing_rows(self.state)}
 
     def free(self) -> dict[str, int]:
         return {node.name: node.slots_free for node in queries.free_nodes(self.state)}
 
     def plan(self, in_flight: planner.InFlight | None = None, **kwargs: int) -> tuple[Command, ...]:
-        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), last=self.last_plan)
+        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), memo=self.last_plan)
         return planner.plan(view, planner.Observations(), self.now_ms, **kwargs)
 
     def place(self) -> None:

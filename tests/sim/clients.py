@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest, retry_digest
-from raftd.scheduler.rules.submit_batching import merge, split_replies
+from raftd.scheduler.rules.submit_batching import merge_submits, split_replies
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
@@ -388,7 +388,7 @@ class Client:
             if isinstance(request, Submit) and len(request.spec.payload) > INLINE_PAYLOAD_BYTES:
                 request = await self._with_stored_payload(request, host)
             requests.append(request)
-        return split_replies(await host.node.propose(merge(requests), timeout=CALL_TIMEOUT_S))
+        return split_replies(await host.node.propose(merge_submits(requests), timeout=CALL_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
         """Store some large payloads as blobs, as ``raftd.services.scheduler.submissions`` does with all of them.

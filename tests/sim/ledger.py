@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftd.codec.entries import decode_batch
 from raftd.raft.types import Entry
-from raftd.scheduler.rules.submit_batching import split, split_replies, submission_count
+from raftd.scheduler.rules.submit_batching import split_replies, submission_count, unmerge
 from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
 from raftd.scheduler.state.replicated import State
@@ -349,7 +349,7 @@ def _one_by_one(commands: Sequence[Command]) -> list[Command]:
             else:
                 found.append(replace(command, position=start))
         else:
-            found += split(command) if isinstance(command, Submit) else [command]
+            found += unmerge(command) if isinstance(command, Submit) else [command]
     return found
 
 

@@ -25,7 +25,7 @@ from raftd.leader.attach.results import ResultRecorder, assigned_tokens, to_clus
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, MESSAGE_BYTES, Session, assignment_bytes
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.reads.queries import assignments
+from raftd.scheduler.reads.queries import node_assignments
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Heartbeat, Renewal, Stop, Welcome
 from raftd.scheduler.state.capacity import total_capacity
 from raftd.scheduler.state.commands import NodeLost
@@ -246,7 +246,7 @@ class SessionManager:
         # An unreachable node must re-register, but keeps its attempts.
         known = self._admission.live_record(session.hello) is not None
         return (
-            assignments(self._member.state, session.hello.name, partial(self._assignment, session))
+            node_assignments(self._member.state, session.hello.name, partial(self._assignment, session))
             if known
             else ()
         )

@@ -12,7 +12,7 @@ from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, MAX_PER_MESSAGE, MESSAGE_BYTES, Session
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.missing_modules import MissingModules
-from raftd.scheduler.rules.occupy_vacate import outputs_error, result_error
+from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptEnded, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
 from raftd.scheduler.state.model import MAX_REASON_CHARS, AttemptOutcome, BlobRef, FencingToken, Settings
@@ -170,7 +170,7 @@ def _verify_blobs(report: AttemptEnded, state: State) -> AttemptEnded:
             raise InvalidArguments(f"it has returned blob {ref.digest[:12]!r}, which it has not stored")
         return replace(ref, size_bytes=record.ref.size_bytes)
 
-    if reason := outputs_error(report.output_files):
+    if reason := validate_outputs(report.output_files):
         return _without_result(report, reason)
     try:
         files = tuple([(check_file_name(name), verify(ref)) for name, ref in report.output_files])
@@ -192,7 +192,7 @@ def vacate_command(report: AttemptEnded, settings: Settings) -> Vacate:
     An oversized result fails the attempt. The state machine enforces the same limit, but only once the result is
     already in the log.
     """
-    if reason := result_error(report.result, settings):
+    if reason := validate_result(report.result, settings):
         report = _without_result(report, reason)
     return Vacate(
         task_id=report.task_id,

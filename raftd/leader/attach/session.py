@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Collection, Iterable
 
 from raftd.errors import RaftdError, Unavailable
-from raftd.scheduler.reads.queries import assignment
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptProgress, Hello
 from raftd.scheduler.state.model import FencingToken, Task, encoded_bytes
 from raftd.security.attempt_tokens import derive_token
@@ -84,7 +84,7 @@ class Session:
     def assignment(self, task: Task) -> Assignment:
         """Return the assignment for a task's current attempt, including its access token."""
         attempt = task.attempts[-1]
-        return assignment(task, derive_token(self.hello.secret, attempt.seal, task.id, attempt.token))
+        return build_assignment(task, derive_token(self.hello.secret, attempt.seal, task.id, attempt.token))
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
         """Queue new attempts, split into size-limited messages."""

@@ -48,7 +48,7 @@ class PlannerState:
         pinned: ids of the tasks that go before all others, in order (see ``BlockedTasks``).
         slot_turns, gpu_turns: each waiting owner's last turn number, for round-robin. Without it, the owner with the
             oldest tasks would monopolize a cluster's only GPU.
-        number: how many plans have covered all their classes.
+        generation: the number of plans that have covered all their classes.
         deferred: unplaceable classes of owners who exhausted ``MAX_PROBES``. The next plan skips them in order to reach
             those owners' other classes.
         wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
@@ -58,26 +58,26 @@ class PlannerState:
     pinned: Sequence[int] = ()
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
-    number: int = 0
+    generation: int = 0
     deferred: frozenset[TaskClass] = frozenset()
     wasted_probes: int = 0
     missing: MissingModules = field(default_factory=MissingModules)
 
 
-def queues_to_plan(state: State, last: PlannerState) -> dict[TaskClass, Iterable[int]]:
+def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, Iterable[int]]:
     """Select the class queues for the next plan.
 
     For an owner with more than ``MAX_CLASSES`` classes, successive plans rotate through them. That owner's tasks may
     start out of order, but other owners are unaffected.
     """
     queue = state.indexes.queue
-    if len(queue) <= MAX_CLASSES and not last.deferred:
+    if len(queue) <= MAX_CLASSES and not memo.deferred:
         return {**queue}
-    chosen = [classify(task.spec) for task in map(state.tasks.get, last.pinned) if task]
+    selected = [classify(task.spec) for task in map(state.tasks.get, memo.pinned) if task]
     for classes in state.indexes.classes.values():
-        start = last.number % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
-        chosen += [key for key in islice(classes, start, start + MAX_CLASSES) if key not in last.deferred]
-    return {key: queue[key] for key in chosen if key in queue}
+        start = memo.generation % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
+        selected += [key for key in islice(classes, start, start + MAX_CLASSES) if key not in memo.deferred]
+    return {key: queue[key] for key in selected if key in queue}
 
 
 class _OwnerQueue:
@@ -91,7 +91,7 @@ class _OwnerQueue:
         last_turns: see ``PlannerState``.
 
     Attributes:
-        used: each owner's usage of the resource.
+        usage: each owner's usage of the resource.
     """
 
     def __init__(
@@ -103,16 +103,16 @@ class _OwnerQueue:
             self._classes.setdefault(task_class.owner, []).append((heads[task_class], task_class))
         for heap in self._classes.values():
             heapify(heap)
-        self.used = dict.fromkeys(self._classes, 0)
+        self.usage = dict.fromkeys(self._classes, 0)
         self.last_turns = {owner: last_turns.get(owner, 0) for owner in self._classes}
         self._turn = max(self.last_turns.values(), default=0)
-        self._order = [(-1, 0, 0, owner) for owner in sorted(self._classes)]
+        self._owners = [(-1, 0, 0, owner) for owner in sorted(self._classes)]
 
     def peek(self) -> TaskClass | None:
         """Return the next class to serve, or None if all are exhausted."""
         if len(self._heads) == 1:
             return next(iter(self._heads))  # fast path: a single class
-        order = self._order
+        order = self._owners
         while order:
             owner = order[0][-1]
             heap = self._classes[owner]
@@ -124,7 +124,7 @@ class _OwnerQueue:
             if not heap:
                 heappop(order)
                 continue
-            entry = self.used[owner], self.last_turns[owner], heap[0][0], owner
+            entry = self.usage[owner], self.last_turns[owner], heap[0][0], owner
             heapreplace(order, entry)
             if order[0] is entry:
                 return heap[0][1]
@@ -132,7 +132,7 @@ class _OwnerQueue:
 
     def charge(self, owner: str, amount: int) -> None:
         """Add to an owner's usage, and move the owner to the back of the round-robin order."""
-        self.used[owner] += amount
+        self.usage[owner] += amount
         self._turn += 1
         self.last_turns[owner] = self._turn
 
@@ -158,7 +158,7 @@ class FairShareQueue:
         queues: Mapping[TaskClass, Iterable[int]],
         skipped: AbstractSet[int],
         placing: Iterable[Task],
-        last: PlannerState,
+        memo: PlannerState,
     ) -> None:
         self._state, self._skipped = state, skipped
         self._queues = {task_class: iter(keys) for task_class, keys in queues.items()}
@@ -166,12 +166,12 @@ class FairShareQueue:
         for task_class in queues:
             self._advance(task_class)
         heads = self._heads
-        self.slots = _OwnerQueue(heads, heads, last.slot_turns)
-        self.gpus = _OwnerQueue(filter(_milli_gpus, heads), heads, last.gpu_turns)
+        self.slots = _OwnerQueue(heads, heads, memo.slot_turns)
+        self.gpus = _OwnerQueue(filter(_milli_gpus, heads), heads, memo.gpu_turns)
         self._pinned: dict[TaskClass, None] = {}  # a pin applies to the current head of the task's class
         self.top_owners: set[str] = set()
-        if len(self.slots.used) > 1:
-            for task in filter(None, map(state.tasks.get, last.pinned)):
+        if len(self.slots.usage) > 1:
+            for task in filter(None, map(state.tasks.get, memo.pinned)):
                 task_class = classify(task.spec)
                 if (
                     task_class in heads
@@ -181,8 +181,8 @@ class FairShareQueue:
                 ):
                     self._pinned[task_class] = None
             self._count_usage(placing)
-            peak = max(self.slots.used.values())
-            self.top_owners = {owner for owner, used in self.slots.used.items() if used == peak}
+            peak = max(self.slots.usage.values())
+            self.top_owners = {owner for owner, usage in self.slots.usage.items() if usage == peak}
 
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
         for task_class in chain(self._pinned, iter(self._next_class, None)):
@@ -218,10 +218,10 @@ class FairShareQueue:
             for spec in [state.tasks[item].spec for item in node.waiting if item in node.executing]:
                 amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
         for owner, slots, milli_gpus in amounts:
-            if owner in self.slots.used:
-                self.slots.used[owner] += slots
-            if owner in self.gpus.used:
-                self.gpus.used[owner] += milli_gpus
+            if owner in self.slots.usage:
+                self.slots.usage[owner] += slots
+            if owner in self.gpus.usage:
+                self.gpus.usage[owner] += milli_gpus
 
 
 class BlockedTasks:
@@ -255,27 +255,27 @@ class BlockedTasks:
         # Classes that are already pinned, plus case 1.
         pinned = {classify(task.spec) for task in previous if task.id not in started}
         pinned |= {hold.task_class for hold in ranking.holds.values() if hold.is_partial}
-        latest = {task.spec.owner: task for task in started.values()}
+        last_started = {task.spec.owner: task for task in started.values()}
         oldest = None
-        first: dict[tuple[str, str], Task] = {}
+        pins: dict[tuple[str, str], Task] = {}
         for task, task_class, blocker, had_slot in self._tasks:
             key = task_class.owner, blocker
-            if task_class not in pinned and key not in first:  # case 2
-                if not had_slot and order(latest.get(task_class.owner, task)) <= order(task):
+            if task_class not in pinned and key not in pins:  # case 2
+                if not had_slot and order(last_started.get(task_class.owner, task)) <= order(task):
                     continue
                 oldest = self._oldest_running(started) if oldest is None else oldest
                 if oldest.get(key, task.id) < task.id:
                     continue
-            if (key not in first or order(task) < order(first[key])) and ranking.could_run(task_class):
-                first[key] = task
-        return [task.id for task in first.values()]
+            if (key not in pins or order(task) < order(pins[key])) and ranking.has_feasible_node(task_class):
+                pins[key] = task
+        return [task.id for task in pins.values()]
 
     def _oldest_running(self, started: Iterable[int]) -> dict[tuple[str, str], int]:
         """Map each (owner, bottleneck or limit name) to the id of the oldest running or starting task."""
         oldest = {}
         running = [node.occupants for node in self._state.nodes.values()]
-        newest = max(task.id for task, *_ in self._tasks)  # newer tasks are irrelevant and may be numerous
-        for task_id in sorted([id_ for id_ in chain(started, *running) if id_ < newest], reverse=True):
+        max_id = max(task.id for task, *_ in self._tasks)  # newer tasks are irrelevant and may be numerous
+        for task_id in sorted([id_ for id_ in chain(started, *running) if id_ < max_id], reverse=True):
             spec = self._state.tasks[task_id].spec
             for name in (bottleneck(spec), *dict(spec.needs.limits if spec.needs else ())):
                 oldest[spec.owner, name] = task_id

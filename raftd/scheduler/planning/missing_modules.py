@@ -61,8 +61,8 @@ class MissingModules:
             return replace(report, outcome=AttemptOutcome.NOT_STARTED, result=None, blob_holders=())
         missing_on |= {attempt.node for attempt in task.attempts if attempt.measured.missing_module == module}
         nodes = ", ".join(sorted(missing_on))
-        if others := sorted(tried - missing_on):
-            nodes += f", and another one on {', '.join(others)}"
+        if other_nodes := sorted(tried - missing_on):
+            nodes += f", and another one on {', '.join(other_nodes)}"
         return replace(report, reason=f"{report.reason}{MISSING_ON}{nodes[:_MAX_NODES_CHARS]}; {_HINT}")
 
     def restrict(self, state: State, task_class: TaskClass, now_ms: int) -> TaskClass:
@@ -95,5 +95,5 @@ def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:
     return {name for name in expiry_ms if expiry_ms[name] > now_ms}
 
 
-def _has_other_node(state: State, task_class: TaskClass, names: AbstractSet[str], now_ms: int) -> bool:
-    return any(name not in names and can_run(node, task_class, now_ms) for name, node in state.nodes.items())
+def _has_other_node(state: State, task_class: TaskClass, skip: AbstractSet[str], now_ms: int) -> bool:
+    return any(name not in skip and can_run(node, task_class, now_ms) for name, node in state.nodes.items())

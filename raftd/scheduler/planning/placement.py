@@ -53,10 +53,10 @@ class _NegativeCache:
 
     def __init__(self) -> None:
         self._min_mib: dict[tuple[TaskClass, int], int] = {}
-        self._last: TaskClass | None = None
+        self._last_added: TaskClass | None = None
 
     def __contains__(self, task_class: TaskClass) -> bool:
-        if task_class is self._last:  # fast path: checked again for every prefetched task
+        if task_class is self._last_added:  # fast path: checked again for every prefetched task
             return True
         if not self._min_mib:
             return False
@@ -66,7 +66,7 @@ class _NegativeCache:
     def add(self, task_class: TaskClass) -> None:
         shape, memory_mib = _shape(task_class)
         self._min_mib[shape] = memory_mib
-        self._last = task_class
+        self._last_added = task_class
 
 
 def _shape(task_class: TaskClass) -> tuple[tuple[TaskClass, int], int]:
@@ -86,36 +86,36 @@ class _CandidateQueue:
         max_nodes: maximum number of nodes to take from ``untouched``.
     """
 
-    __slots__ = ("_class", "_heap", "_nodes_left", "_ranking", "_seen", "_untouched", "_upcoming")
+    __slots__ = ("_class", "_heap", "_log_offset", "_lookahead", "_node_budget", "_ranking", "_untouched")
 
     def __init__(
         self, ranking: Ranking, task_class: TaskClass, untouched: Iterator[tuple[int, str]], max_nodes: float
     ) -> None:
-        self._nodes_left = max_nodes
+        self._node_budget = max_nodes
         self._ranking = ranking
         self._class = task_class
         self._untouched = untouched
-        self._upcoming = next(untouched, None)
+        self._lookahead = next(untouched, None)
         self._heap: list[tuple[int, str]] = []
-        self._seen = 0
+        self._log_offset = 0
 
-    def best(self) -> str | None:
+    def peek(self) -> str | None:
         """Return the best node with capacity for another task, or None."""
         heap, ranking = self._heap, self._ranking
-        while self._seen < len(ranking.touched):
-            self._offer(ranking.touched[self._seen])
-            self._seen += 1
+        while self._log_offset < len(ranking.touched):
+            self._try_push(ranking.touched[self._log_offset])
+            self._log_offset += 1
         while True:
             while heap and not self._is_current(*heap[0]):
                 heappop(heap)
-            upcoming = self._upcoming if self._nodes_left > 0 else None
-            if upcoming is None or (heap and heap[0][0] <= upcoming[0]):
+            lookahead = self._lookahead if self._node_budget > 0 else None
+            if lookahead is None or (heap and heap[0][0] <= lookahead[0]):
                 return heap[0][1] if heap else None
-            self._upcoming = next(self._untouched, None)
-            if not ranking.is_touched(upcoming[1]):
-                self._nodes_left -= self._offer(upcoming[1])
+            self._lookahead = next(self._untouched, None)
+            if not ranking.is_touched(lookahead[1]):
+                self._node_budget -= self._try_push(lookahead[1])
 
-    def _offer(self, name: str) -> bool:
+    def _try_push(self, name: str) -> bool:
         """Push a node onto the heap if the task fits there, and return whether it does."""
         if fits := self._ranking.can_place(name, self._class):
             heappush(self._heap, (self._ranking.rank(name), name))
@@ -166,9 +166,9 @@ class Ranking:
         self._unplaceable, self._unholdable = _NegativeCache(), _NegativeCache()
         for task, name in placing:
             if task.spec.needs is not None and name in state.nodes:
-                self._allocate(name, task.spec.needs)
+                self._charge(name, task.spec.needs)
 
-    def take(
+    def allocate(
         self, task_class: TaskClass, avoided: AbstractSet[str] = frozenset(), max_nodes: float = math.inf
     ) -> SlotTarget | None:
         """Allocate slots and resources for one task, or return None if it fits nowhere.
@@ -177,19 +177,19 @@ class Ranking:
             avoided: names of nodes to use only as a last resort.
             max_nodes: maximum number of untouched nodes that this plan may start filling with the class.
         """
-        name = self._best(task_class, max_nodes)
+        name = self._select_node(task_class, max_nodes)
         if name is None:
             return None
         if name in avoided:
-            others = {
-                node.name for node in self._nodes_for(task_class) if self.can_place(node.name, task_class)
+            preferred = {
+                node.name for node in self._prefilter(task_class) if self.can_place(node.name, task_class)
             } - avoided
-            name = min(others, key=lambda other: (self.rank(other), other), default=name)
+            name = min(preferred, key=lambda other: (self.rank(other), other), default=name)
         slots = self._free_slots(name)[: task_class.slots]
         self._planned.setdefault(name, set()).update(slots)
         self.touched.append(name)
         if task_class.needs is not None:
-            self._allocate(name, task_class.needs)
+            self._charge(name, task_class.needs)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
 
     def hold(self, task_class: TaskClass, task_id: int) -> Hold | None:
@@ -212,46 +212,46 @@ class Ranking:
         resource = "limits" if is_at_limit else bottleneck(task_class)
         if resource in self.holds or task_class in self._unholdable or self._waiters_exhaust_limit(needs):
             return None
-        fitting = [
+        feasible = [
             node.name
-            for node in self._nodes_for(task_class)
-            if self._fits(node, task_class)
-            and free_capacity(self._state, node, node.waiting).pick(needs) is not None
+            for node in self._prefilter(task_class)
+            if self._is_feasible(node, task_class)
+            and free_capacity(self._state, node, node.waiting).try_fit(needs) is not None
         ]
-        if not fitting:
+        if not feasible:
             self._unholdable.add(task_class)
             return None
         if is_at_limit:
             hold = Hold(task_id, task_class)
-            self._allocate("", Needs(limits=needs.limits))
+            self._charge("", Needs(limits=needs.limits))
         else:
-            name = max(sorted(fitting), key=lambda name: self._free_shares(name, task_class))
+            name = max(sorted(feasible), key=lambda name: self._free_shares(name, task_class))
             hold = Hold(task_id, task_class, name, all(self._free_shares(name, task_class)))
             self._held_slots[name] = self._held_slots.get(name, 0) + task_class.slots
-            self._allocate(name, needs)
+            self._charge(name, needs)
         self.holds[resource] = hold
         return hold
 
     def is_at_limit(self, task_class: TaskClass) -> bool:
         """Return whether any of the class's named limits is exhausted."""
-        return task_class.needs is not None and bool(self._reached_limits(task_class.needs))
+        return task_class.needs is not None and bool(self._exhausted_limits(task_class.needs))
 
-    def _reached_limits(self, needs: Needs) -> list[str]:
+    def _exhausted_limits(self, needs: Needs) -> list[str]:
         limits, planned = self._state.indexes.limits, self._planned_limits
         return [name for name, limit in needs.limits if len(limits[name].running) + planned[name] >= limit]
 
     def blocker(self, task_class: TaskClass) -> str:
         """Return what blocks a class: the name of an exhausted limit, or else its ``bottleneck``."""
-        return min(self._reached_limits(task_class.needs or _NO_NEEDS), default=bottleneck(task_class))
+        return min(self._exhausted_limits(task_class.needs or _NO_NEEDS), default=bottleneck(task_class))
 
     def has_spare_slot(self, task_class: TaskClass) -> bool:
         """Return whether an unconstrained single-slot task of the same kind would fit."""
-        return self._best(replace(task_class, require=(), slots=1, needs=None), math.inf) is not None
+        return self._select_node(replace(task_class, require=(), slots=1, needs=None), math.inf) is not None
 
-    def could_run(self, task_class: TaskClass) -> bool:
+    def has_feasible_node(self, task_class: TaskClass) -> bool:
         """Return whether any node could run the class if it were idle."""
         return task_class not in self._unholdable and any(
-            self._fits(node, task_class) for node in self._nodes_for(task_class)
+            self._is_feasible(node, task_class) for node in self._prefilter(task_class)
         )
 
     def spare_slots(self, name: str) -> int:
@@ -279,8 +279,8 @@ class Ranking:
     def fits_except_slots(self, node: Node, task_class: TaskClass) -> bool:
         """Return whether a task of this class would fit on the node now, given enough free slots."""
         needs = task_class.needs
-        return self._fits(node, task_class) and (
-            needs is None or self._capacity(node.name).pick(needs) is not None
+        return self._is_feasible(node, task_class) and (
+            needs is None or self._capacity(node.name).try_fit(needs) is not None
         )
 
     def _capacity(self, name: str) -> FreeCapacity:
@@ -288,9 +288,9 @@ class Ranking:
             self._capacities[name] = free_capacity(self._state, self._state.nodes[name])
         return self._capacities[name]
 
-    def _allocate(self, name: str, needs: Needs) -> None:
+    def _charge(self, name: str, needs: Needs) -> None:
         if needs.memory_mib or needs.milli_gpus:
-            self._capacity(name).take(needs)
+            self._capacity(name).allocate(needs)
         for limit, _ in needs.limits:
             self._planned_limits[limit] += 1
 
@@ -313,7 +313,7 @@ class Ranking:
             for name, limit in needs.limits
         )
 
-    def _best(self, task_class: TaskClass, max_nodes: float) -> str | None:
+    def _select_node(self, task_class: TaskClass, max_nodes: float) -> str | None:
         if task_class in self._unplaceable or self.is_at_limit(task_class):
             return None
         shape = _shape(task_class)
@@ -322,7 +322,7 @@ class Ranking:
             candidates = self._candidates[shape] = _CandidateQueue(
                 self, task_class, self._untouched(task_class), max_nodes
             )
-        name = candidates.best()
+        name = candidates.peek()
         if name is None:
             self._unplaceable.add(task_class)
         return name
@@ -330,7 +330,7 @@ class Ranking:
     def _untouched(self, task_class: TaskClass) -> Iterator[tuple[int, str]]:
         if task_class.require:
             names = (
-                node.name for node in self._nodes_for(task_class) if self.can_place(node.name, task_class)
+                node.name for node in self._prefilter(task_class) if self.can_place(node.name, task_class)
             )
             return iter(sorted((self.rank(name), name) for name in names))
         groups = [ranked for kinds, ranked in self._state.indexes.free.items() if task_class.kind in kinds]
@@ -338,7 +338,7 @@ class Ranking:
             return merge(*groups)
         return ((-load, name) for load, name in merge(*map(reversed, groups), reverse=True))
 
-    def _nodes_for(self, task_class: TaskClass) -> Iterable[Node]:
+    def _prefilter(self, task_class: TaskClass) -> Iterable[Node]:
         """Return a superset of the nodes that could ever run the class, using the most selective label."""
         nodes, labelled = self._state.nodes, self._state.indexes.labelled
         if not task_class.require:
@@ -347,7 +347,7 @@ class Ranking:
             nodes[name] for name in min((labelled.get(label, {}) for label in task_class.require), key=len)
         ]
 
-    def _fits(self, node: Node, task_class: TaskClass) -> bool:
+    def _is_feasible(self, node: Node, task_class: TaskClass) -> bool:
         self.probes += 1
         return node.name not in self.excluded and can_run(node, task_class, self._now_ms)
 

@@ -180,13 +180,13 @@ class PlanningView:
 
     Attributes:
         prefetcher: None disables prefetching.
-        last: state carried over from the last plan. ``plan`` updates it in place.
+        memo: state carried over from the last plan. ``plan`` updates it in place.
     """
 
     state: State
     in_flight: InFlight
     prefetcher: Prefetcher | None = None
-    last: PlannerState = field(default_factory=PlannerState)
+    memo: PlannerState = field(default_factory=PlannerState)
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +225,7 @@ def plan(
     commands += _plan_timeouts(view, now_ms, budget - len(commands))
     commands += _plan_drains(view, now_ms, budget - len(commands))
     commands += _plan_client_timeouts(view, observations, budget - len(commands))
-    view.last.wasted_probes = 0
+    view.memo.wasted_probes = 0
     indexes = view.state.indexes
     if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
         return tuple(commands)
@@ -246,7 +246,7 @@ def current_holds(view: PlanningView, observations: Observations, now_ms: int) -
 
 def _dry_run(view: PlanningView, ranking: Ranking, now_ms: int, limit: int) -> list[Occupy]:
     """Return the placements that a plan would make now. Mutates only ``ranking``."""
-    trial = PlanningView(view.state, view.in_flight, None, copy(view.last))
+    trial = PlanningView(view.state, view.in_flight, None, copy(view.memo))
     return _plan_placements(trial, ranking, now_ms, limit, frozenset())
 
 
@@ -276,9 +276,9 @@ def _plan_node_losses(view: PlanningView, observations: Observations) -> list[Co
         if (name, incarnation) in view.in_flight.lost:
             continue
         running = [state.tasks[task_id].attempts[-1].token for task_id in node.occupants]
-        kept = tuple(token for token in running if token in leased)
-        if node.health is Health.UP or not kept or kept != tuple(running):
-            commands.append(NodeLost(name, incarnation, kept))
+        survivors = tuple(token for token in running if token in leased)
+        if node.health is Health.UP or not survivors or survivors != tuple(running):
+            commands.append(NodeLost(name, incarnation, survivors))
     return commands
 
 
@@ -365,38 +365,38 @@ def _pending_tasks(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
 def _plan_placements(
     view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
 ) -> list[Occupy]:
-    state, in_flight, prefetcher, last = view.state, view.in_flight, view.prefetcher, view.last
+    state, in_flight, prefetcher, memo = view.state, view.in_flight, view.prefetcher, view.memo
     if prefetcher is not None:
         prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
         return commands
-    queues = queues_to_plan(state, last)
+    queues = queues_to_plan(state, memo)
     queues.update({task_class: merge(queues.get(task_class, ()), keys) for task_class, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
-    queue = FairShareQueue(state, queues, skipped, _pending_tasks(state, in_flight.nodes), last)
+    queue = FairShareQueue(state, queues, skipped, _pending_tasks(state, in_flight.nodes), memo)
     prefetching: set[TaskClass] = set()
     unplaced: list[TaskClass] = []
     blocked = BlockedTasks(state, ranking)
-    wasted, probes = dict.fromkeys(queue.slots.used, 0), 0
+    wasted, probes = dict.fromkeys(queue.slots.usage, 0), 0
     for task, task_class in queue:
         if wasted[task_class.owner] > MAX_PROBES:
             continue
-        restricted = last.missing.restrict(state, task_class, now_ms)
+        restricted = memo.missing.restrict(state, task_class, now_ms)
         command = None if task_class in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(task_class)
-            if target := prefetcher.take(restricted):
+            if target := prefetcher.allocate(restricted):
                 command = Occupy(task.id, *target, reserve=True)
         elif command is None:
             if queue.top_owners:
                 blocked.add(task, task_class)
             _prevent_starvation(
-                ranking, prefetcher, task, restricted, top_owner=task_class.owner in queue.top_owners
+                ranking, prefetcher, task, restricted, is_top_owner=task_class.owner in queue.top_owners
             )
-        before, probes = probes, ranking.probes + (0 if prefetcher is None else prefetcher.probes)
-        wasted[task_class.owner] += probes - before - (0 if command is None else _PROBES_PER_PLACEMENT)
+        baseline, probes = probes, ranking.probes + (0 if prefetcher is None else prefetcher.probes)
+        wasted[task_class.owner] += probes - baseline - (0 if command is None else _PROBES_PER_PLACEMENT)
         if command is None:
             unplaced.append(task_class)
         else:
@@ -404,17 +404,17 @@ def _plan_placements(
             queue.record_placement(task_class)
             if len(commands) == limit:
                 break
-    last.slot_turns, last.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
-    last.deferred = frozenset(
-        [item for item in (*last.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
+    memo.slot_turns, memo.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
+    memo.deferred = frozenset(
+        [item for item in (*memo.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
     )
-    last.number += not last.deferred
-    last.wasted_probes = _PROBES_PER_CLASS * len(queues) + sum(wasted.values())
+    memo.generation += not memo.deferred
+    memo.wasted_probes = _PROBES_PER_CLASS * len(queues) + sum(wasted.values())
     if queue.top_owners:
         started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])
-        last.pinned = blocked.pinned(_pending_tasks(state, last.pinned), {task.id: task for task in started})
+        memo.pinned = blocked.pinned(_pending_tasks(state, memo.pinned), {task.id: task for task in started})
     else:
-        last.pinned = [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
+        memo.pinned = [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
     return commands
 
 
@@ -422,7 +422,7 @@ def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskCla
     """Return the command that starts a task, or None if it fits nowhere."""
     # A node that returned the task will probably do so again, for example because its version cannot decode it.
     returned_by = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.NOT_STARTED}
-    target = ranking.take(task_class, returned_by, _max_nodes(view, task, task_class))
+    target = ranking.allocate(task_class, returned_by, _max_nodes(view, task, task_class))
     if target is None:
         return None
     if view.prefetcher is not None and task_class.slots == 1:
@@ -437,19 +437,19 @@ def _max_nodes(view: PlanningView, task: Task, task_class: TaskClass) -> float:
     each node therefore receives its share in one batch rather than one task per plan.
     """
     indexes = view.state.indexes
-    count = len(indexes.queue.get(classify(task.spec) if task_class.avoided else task_class, ()))
-    if count <= MAX_PLACEMENTS or view.prefetcher is None or not view.prefetcher.accepts(task):
+    backlog = len(indexes.queue.get(classify(task.spec) if task_class.avoided else task_class, ()))
+    if backlog <= MAX_PLACEMENTS or view.prefetcher is None or not view.prefetcher.accepts(task):
         return math.inf
-    return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / count)
+    return max(MIN_NODES, sum(map(len, indexes.free.values())) * MAX_PLACEMENTS / backlog)
 
 
 def _prevent_starvation(
-    ranking: Ranking, prefetcher: Prefetcher | None, task: Task, task_class: TaskClass, *, top_owner: bool
+    ranking: Ranking, prefetcher: Prefetcher | None, task: Task, task_class: TaskClass, *, is_top_owner: bool
 ) -> None:
     """Keep later tasks from starving one that can be neither placed nor prefetched.
 
     Args:
-        top_owner: other owners are waiting, but none occupies more slots than this task's owner.
+        is_top_owner: other owners are waiting, but none occupies more slots than this task's owner.
     """
     hold = ranking.hold(task_class, task.id) if task_class.slots > 1 or task_class.needs is not None else None
     if prefetcher is None:
@@ -464,8 +464,8 @@ def _prevent_starvation(
         return
     # The task needs the first slot that frees up on any suitable node.
     names = [node.name for node in prefetcher.open_nodes() if ranking.fits_except_slots(node, task_class)]
-    if names and top_owner:
-        prefetcher.close_for(task_class.owner)  # the other owners would win their slots back anyway
+    if names and is_top_owner:
+        prefetcher.close_for_owner(task_class.owner)  # the other owners would win their slots back anyway
     else:
         prefetcher.close(names)
 
@@ -516,12 +516,12 @@ def place_new_tasks(
         return ()
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
-        array, task_class = command.array, view.last.missing.restrict(state, classify(command.spec), now_ms)
+        array, task_class = command.array, view.memo.missing.restrict(state, classify(command.spec), now_ms)
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.max_array)
         for offset in range(min(count, MAX_COMMANDS - len(commands))):
-            target = ranking.take(task_class) if ranking.probes <= MAX_PROBES else None
+            target = ranking.allocate(task_class) if ranking.probes <= MAX_PROBES else None
             if target is None:
                 break
             commands.append(OccupyNew(position, offset, *target))

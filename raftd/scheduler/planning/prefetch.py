@@ -47,7 +47,7 @@ MIN_RETRACT_WAIT_US = 10_000
 TASK_SWITCH_US = 300
 """The gap between consecutive tasks on a slot, added to every run time estimate."""
 
-_MEASURED = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
+_SAMPLED_OUTCOMES = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
 Kinds = tuple[str, ...]
 """The task kinds that a node offers."""
@@ -65,7 +65,7 @@ class RunTimeEstimator:
     def observe(self, task: Task) -> None:
         """Update the estimate from a task's just-finished attempt."""
         attempt = task.attempts[-1]
-        if attempt.outcome not in _MEASURED or not 0 < attempt.started_at_ms <= attempt.ended_at_ms:
+        if attempt.outcome not in _SAMPLED_OUTCOMES or not 0 < attempt.started_at_ms <= attempt.ended_at_ms:
             return
         run_us = 1_000 * (attempt.ended_at_ms - attempt.started_at_ms)
         estimate_us = self._estimates_us.get(task.spec.kind, run_us)
@@ -145,7 +145,7 @@ class Prefetcher:
         self._closed_for.clear()
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
-            self._drop(name)
+            self._remove_node(name)
             node = state.nodes.get(name)
             if node is None or not node.is_ready:
                 continue
@@ -164,7 +164,7 @@ class Prefetcher:
                     self._depths[name, slot] = depth
                     entries.append((wait_us, name, slot))
             if entries:
-                self._add(node, entries)
+                self._add_slots(node, entries)
 
     def _expected_wait_us(self, state: State, node: Node, slot: int, proposed: Iterable[int]) -> int | None:
         """Return how long one more task would wait on a slot, or None if nothing should be prefetched there."""
@@ -181,7 +181,7 @@ class Prefetcher:
             wait_us += run_us
         return wait_us if wait_us <= MAX_WAIT_US // 2 else None
 
-    def _drop(self, name: str) -> None:
+    def _remove_node(self, name: str) -> None:
         kinds, entries = self._entries.pop(name, ((), []))
         # The group is absent if none of its nodes has a slot open for prefetching.
         ranked = self._ranked.get(kinds)
@@ -203,7 +203,7 @@ class Prefetcher:
         """Stop prefetching to these nodes for the rest of the plan, so that their slots can drain."""
         self._closed.update([name for name in names if name in self._entries])
 
-    def close_for(self, owner: str) -> None:
+    def close_for_owner(self, owner: str) -> None:
         """Stop prefetching an owner's tasks for the rest of the plan."""
         self._closed_for.add(owner)
 
@@ -216,11 +216,11 @@ class Prefetcher:
         state = self._state
         run_us = self.run_times.estimate_us(task_class.kind)
         if run_us is not None and state.settings.reserve_depth:
-            self._add(state.nodes[name], [(run_us, name, slot)])
+            self._add_slots(state.nodes[name], [(run_us, name, slot)])
             self._depths[name, slot] = 0
             self._dirty[name] = None
 
-    def take(self, task_class: TaskClass) -> tuple[str, int, int] | None:
+    def allocate(self, task_class: TaskClass) -> tuple[str, int, int] | None:
         """Pick the busy slot with the shortest wait for an eligible task (see ``accepts``).
 
         Returns:
@@ -243,14 +243,14 @@ class Prefetcher:
         self._ranked[kinds].remove(entry)
         depth = self._depths.pop((name, slot)) + 1
         if wait_us + run_us <= MAX_WAIT_US and depth < self._state.settings.reserve_depth:
-            self._add(node, [(wait_us + run_us, name, slot)])
+            self._add_slots(node, [(wait_us + run_us, name, slot)])
             self._depths[name, slot] = depth
         # The leader may drop this command without proposing it. No effect would then show that the slot is still open,
         # so force a rescan.
         self._dirty[name] = None
         return name, node.incarnation, slot
 
-    def _add(self, node: Node, entries: list[SlotEntry]) -> None:
+    def _add_slots(self, node: Node, entries: list[SlotEntry]) -> None:
         self._entries.setdefault(node.name, (node.kinds, []))[1].extend(entries)
         ranked = self._ranked.setdefault(node.kinds, OrderedKeys())
         for entry in entries:
@@ -321,7 +321,7 @@ def plan_retractions(
         stopping: tasks with in-flight stop requests.
         excluded: names of nodes that must receive no tasks.
     """
-    idle: dict[TaskClass, int] = {}
+    idle_slots: dict[TaskClass, int] = {}
     for name in state.indexes.prefetching:
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
@@ -336,8 +336,8 @@ def plan_retractions(
             # Assume that a late task will run as long again.
             elapsed_ms = now_ms - running.attempts[-1].occupied_at_ms
             wait_us = 1_000 * elapsed_ms if elapsed_ms > LATE_MS else 0
-            for ahead, task_id in zip((running.id, *queued), queued, strict=False):
-                wait_us += run_times.estimate_us(state.tasks[ahead].spec.kind) or MAX_WAIT_US
+            for previous_id, task_id in zip((running.id, *queued), queued, strict=False):
+                wait_us += run_times.estimate_us(state.tasks[previous_id].spec.kind) or MAX_WAIT_US
                 task = state.tasks[task_id]
                 attempt = task.attempts[-1]
                 if attempt.stopping is not None or task_id in stopping:
@@ -346,17 +346,17 @@ def plan_retractions(
                 if not stalled:
                     if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
-                    if task_class not in idle:
-                        idle[task_class] = _idle_slots(
+                    if task_class not in idle_slots:
+                        idle_slots[task_class] = _count_idle_slots(
                             state, missing.restrict(state, task_class, now_ms), excluded, now_ms
                         )
-                    if not idle[task_class]:
+                    if not idle_slots[task_class]:
                         continue
-                    idle[task_class] -= 1
+                    idle_slots[task_class] -= 1
                 yield MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN)
 
 
-def _idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:
+def _count_idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet[str], now_ms: int) -> int:
     return sum(
         state.nodes[name].slots_free
         for kinds, ranked in state.indexes.free.items()

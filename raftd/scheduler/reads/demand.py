@@ -31,14 +31,14 @@ from raftd.scheduler.state.resources import check_labels
 MAX_WORKERS = 32
 """Cap on the estimate, because computing it blocks the node. Pools request only a few workers at a time anyway."""
 
-START_MS = 60_000
+STARTUP_MS = 60_000
 """Startup time deducted from the time limit. Without it, a pool could keep starting workers too short-lived to use."""
 
 MAX_CLASSES = 1_000
 """Maximum classes listed in a response. Unlisted classes still count towards the estimate."""
 
 
-class Offer(Struct, frozen=True):
+class WorkerOffer(Struct, frozen=True):
     """A prospective worker; see ``GetDemandRequest`` in scheduler.proto."""
 
     slots: int
@@ -47,7 +47,7 @@ class Offer(Struct, frozen=True):
     time_limit_ms: int = 0
 
 
-class WaitingClass(Struct, frozen=True):
+class ClassBacklog(Struct, frozen=True):
     """One task class's backlog: a sample task, the task count, and any reasons why the worker cannot run it."""
 
     task_id: TaskId
@@ -58,11 +58,11 @@ class WaitingClass(Struct, frozen=True):
 class Demand(Struct, frozen=True):
     """The backlog, and the number of workers it would fill."""
 
-    classes: tuple[WaitingClass, ...]
+    classes: tuple[ClassBacklog, ...]
     workers: int
 
 
-def demand(state: State, offer: Offer, now_ms: int) -> Demand:
+def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
     """Estimate demand by bin-packing the backlog onto workers that match ``offer``.
 
     Raises:
@@ -72,12 +72,12 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         raise InvalidRequest(f"a node can have at most {MAX_SLOTS} slots and {MAX_LABELS} labels")
     check_labels(offer.labels)
     counts: Counter[TaskClass] = Counter()
-    examples: dict[TaskClass, int] = {}
+    sample_ids: dict[TaskClass, int] = {}
     for queues in (state.indexes.queue, due_tasks(state, now_ms, MAX_WORKERS * offer.slots)):
         for cls, keys in queues.items():
             counts[cls] += len(keys)
-            examples.setdefault(cls, key_task_id(next(iter(keys))))
-    start_ms = min(START_MS, offer.time_limit_ms // 4)
+            sample_ids.setdefault(cls, key_task_id(next(iter(keys))))
+    startup_ms = min(STARTUP_MS, offer.time_limit_ms // 4)
     node = Node(
         name="",
         store_id=0,
@@ -90,10 +90,10 @@ def demand(state: State, offer: Offer, now_ms: int) -> Demand:
         eligibility=Eligibility.READY,
         executing=(None,) * offer.slots,
         changed_index=0,
-        ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - start_ms,
+        ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - startup_ms,
     )
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
-    classes = (WaitingClass(examples[cls], count, reasons[cls]) for cls, count in counts.items())
+    classes = (ClassBacklog(sample_ids[cls], count, reasons[cls]) for cls, count in counts.items())
     feasible = {cls: counts[cls] for cls in sorted(counts, key=_pack_order, reverse=True) if not reasons[cls]}
     headroom = {name: limit.maximum - len(limit.running) for name, limit in state.indexes.limits.items()}
     workers = 0
@@ -108,28 +108,28 @@ def _pack_order(cls: TaskClass) -> tuple[int, int, int]:
     return needs.milli_gpus, cls.slots, needs.memory_mib
 
 
-def _pack_node(node: Node, waiting: dict[TaskClass, int], headroom: dict[str, int]) -> bool:
-    """Pack tasks onto an empty node, decrementing ``waiting`` and ``headroom``. Return whether any fit.
+def _pack_node(node: Node, backlog: dict[TaskClass, int], headroom: dict[str, int]) -> bool:
+    """Pack tasks onto an empty node, decrementing ``backlog`` and ``headroom``. Return whether any fit.
 
     Args:
         headroom: how many more tasks may start under each named limit.
     """
-    capacity, free = FreeCapacity(node), node.slots
-    for cls in tuple(waiting):
+    capacity, free_slots = FreeCapacity(node), node.slots
+    for cls in tuple(backlog):
         needs = cls.needs or Needs()
         while (
-            cls in waiting
-            and cls.slots <= free
+            cls in backlog
+            and cls.slots <= free_slots
             and all(headroom[name] > 0 for name, _ in needs.limits)
-            and (gpus := capacity.pick(needs)) is not None
+            and (gpus := capacity.try_fit(needs)) is not None
         ):
-            capacity.take(needs, gpus)
-            free -= cls.slots
-            waiting[cls] -= 1
-            if not waiting[cls]:
-                del waiting[cls]
+            capacity.allocate(needs, gpus)
+            free_slots -= cls.slots
+            backlog[cls] -= 1
+            if not backlog[cls]:
+                del backlog[cls]
             for name, _ in needs.limits:
                 headroom[name] -= 1
-        if not free:
+        if not free_slots:
             break
-    return free < node.slots
+    return free_slots < node.slots

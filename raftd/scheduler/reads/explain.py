@@ -77,7 +77,7 @@ def explain(
     now_ms: int,
     disconnected: frozenset[str] = frozenset(),
     lease_left_ms: int | None = None,
-    last: PlannerState | None = None,
+    memo: PlannerState | None = None,
 ) -> Explanation:
     """Explain a task's current state.
 
@@ -85,13 +85,13 @@ def explain(
         now_ms: cluster time.
         disconnected: names of nodes without a working Attach stream. Known only to the leader.
         lease_left_ms: time until a running task is reassigned if its node stays unreachable; None if unknown.
-        last: the leader's state from its last planning pass; None on other nodes.
+        memo: the leader's state from its last planning pass; None on other nodes.
     """
     match task.state:
         case TaskState.PENDING:
-            return _explain_pending(state, task, now_ms, disconnected, last)
+            return _explain_pending(state, task, now_ms, disconnected, memo)
         case TaskState.SCHEDULED:
-            return _explain_schedule(state, _explain_pending(state, task, now_ms, disconnected, last))
+            return _explain_schedule(state, _explain_pending(state, task, now_ms, disconnected, memo))
         case TaskState.RESERVED:
             return _explain_prefetched(state, task)
         case TaskState.RUNNING:
@@ -116,22 +116,22 @@ def _explain_schedule(state: State, as_pending: Explanation) -> Explanation:
 
 
 def _explain_running(state: State, task: Task, lease_left_ms: int | None) -> Explanation:
-    text, node = _describe_running(state, task), state.nodes[task.attempts[-1].node]
+    summary, node = _describe_running(state, task), state.nodes[task.attempts[-1].node]
     if node.health is Health.UP:
-        return Explanation(task, text)
-    left = "" if lease_left_ms is None else f" within {-(-lease_left_ms // 1_000)} s"
-    wait = f"{node.name} to come back; if it does not{left}, the task starts elsewhere"
-    return Explanation(task, f"{text}; waits for {wait}", (wait,))
+        return Explanation(task, summary)
+    deadline = "" if lease_left_ms is None else f" within {-(-lease_left_ms // 1_000)} s"
+    wait = f"{node.name} to come back; if it does not{deadline}, the task starts elsewhere"
+    return Explanation(task, f"{summary}; waits for {wait}", (wait,))
 
 
 def _describe_running(state: State, task: Task) -> str:
     attempt = task.attempts[-1]
     slots = ", ".join(map(str, attempt.slots))
-    text = f"t{task.id} runs on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
-    text += f", attempt {attempt.number}"
+    summary = f"t{task.id} runs on {attempt.node}, slot{'s' * bool(attempt.extra_slots)} {slots}"
+    summary += f", attempt {attempt.number}"
     if task.id in state.nodes[attempt.node].waiting:
-        text += ", and waits for other tasks"
-    return text if attempt.stopping is None else f"{text}, and has been asked to stop: {attempt.reason}"
+        summary += ", and waits for other tasks"
+    return summary if attempt.stopping is None else f"{summary}, and has been asked to stop: {attempt.reason}"
 
 
 def _explain_prefetched(state: State, task: Task) -> Explanation:
@@ -139,16 +139,16 @@ def _explain_prefetched(state: State, task: Task) -> Explanation:
     node = state.nodes[attempt.node]
     queue = prefetched_on(node, attempt.slot)
     ahead = [node.executing[attempt.slot], *queue[: queue.index(task.id)]]
-    text = (
+    wait = (
         f"its turn on slot {attempt.slot} of {node.name}, after {', '.join(f't{other}' for other in ahead)}"
     )
-    return Explanation(task, f"t{task.id} waits for {text}", (text,))
+    return Explanation(task, f"t{task.id} waits for {wait}", (wait,))
 
 
 def _explain_pending(
-    state: State, task: Task, now_ms: int, disconnected: frozenset[str], last: PlannerState | None
+    state: State, task: Task, now_ms: int, disconnected: frozenset[str], memo: PlannerState | None
 ) -> Explanation:
-    cls = (last or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
+    cls = (memo or PlannerState()).missing.restrict(state, classify(task.spec), now_ms)
     waits = _pause_waits(state, task) + [
         _dependency_wait(state, task, dep) for dep in task.after[:MAX_LISTED]
     ]
@@ -156,12 +156,12 @@ def _explain_pending(
         waits.append(f"{len(task.after) - MAX_LISTED} more dependencies")
     if task.not_before_ms > now_ms:
         waits.append(_delay_wait(task, now_ms))
-    holds = [] if waits else _blocking_holds(state, task, now_ms, disconnected, last)
-    unfit = {name: _unfit(node, cls, disconnected, now_ms) for name, node in sorted(state.nodes.items())}
+    holds = [] if waits else _blocking_holds(state, task, now_ms, disconnected, memo)
+    unfit = {name: _check_node(node, cls, disconnected, now_ms) for name, node in sorted(state.nodes.items())}
     missing = {name: _shortages(state, state.nodes[name], cls, holds) for name in unfit if not unfit[name]}
     verdicts = tuple(
-        Verdict(name, not why, not why and not missing[name], tuple(why or missing[name].values()))
-        for name, why in unfit.items()
+        Verdict(name, not errors, not errors and not missing[name], tuple(errors or missing[name].values()))
+        for name, errors in unfit.items()
     )
     ahead, other_owners = (0, 0) if waits else _count_ahead(state, task, disconnected, now_ms)
     if waits:
@@ -172,18 +172,18 @@ def _explain_pending(
         waits.append("a node that can run it")
         summary = f"t{task.id} waits for a node that can run it; none of the {len(verdicts)} nodes can"
         any_python = replace(cls, python="")
-        if others := cls.python and python_mismatch(
+        if versions := cls.python and python_mismatch(
             state, cls.python, lambda node: can_run(node, any_python, now_ms)
         ):
-            summary = f"t{task.id} {WAITS_FOR_PYTHON} {cls.python}; the nodes have {others}"
+            summary = f"t{task.id} {WAITS_FOR_PYTHON} {cls.python}; the nodes have {versions}"
     elif any(verdict.available for verdict in verdicts):
         summary = f"t{task.id} is about to start"
     else:
-        nearest = min(missing, key=lambda name: len(missing[name]))
-        waits.append(f"{' and '.join(missing[nearest])} to become free")
+        closest = min(missing, key=lambda name: len(missing[name]))
+        waits.append(f"{' and '.join(missing[closest])} to become free")
         summary = f"t{task.id} waits for {waits[0]}"
         if cls.needs is not None:
-            summary += f"; on {nearest}, {'; '.join(missing[nearest].values())}"
+            summary += f"; on {closest}, {'; '.join(missing[closest].values())}"
         if other_owners:
             waits.append(
                 f"its turn among {other_owners + 1} owners: the one with the fewest slots or GPUs is next"
@@ -211,10 +211,10 @@ def _dependency_wait(state: State, task: Task, dep: Dependency) -> str:
         job = state.jobs.get(dep.target)
         if job is not None and job.id == task.job_id:
             return f"its turn: j{job.id} runs at most {job.max_running} tasks at once"
-        left = 0 if job is None else job.pending + job.running + job.retrying
+        remaining = 0 if job is None else job.pending + job.running + job.retrying
         if dep.condition is Condition.FAILED:
-            return f"j{dep.target} to end without success ({left} tasks have not ended)"
-        return f"all tasks of j{dep.target} to {verb} ({left} have not ended)"
+            return f"j{dep.target} to end without success ({remaining} tasks have not ended)"
+        return f"all tasks of j{dep.target} to {verb} ({remaining} have not ended)"
     target = state.tasks.get(dep.target)
     return f"t{dep.target} ({_state_name(target)}) to {verb}"
 
@@ -225,20 +225,20 @@ def _state_name(task: Task | None) -> str:
 
 def _delay_wait(task: Task, now_ms: int) -> str:
     """Return the "waits for" clause for a start delay or retry backoff."""
-    left_ms = task.not_before_ms - now_ms
-    left = f"{left_ms // 1_000}.{left_ms % 1_000 // 100} s"
+    remaining_ms = task.not_before_ms - now_ms
+    countdown = f"{remaining_ms // 1_000}.{remaining_ms % 1_000 // 100} s"
     if not task.attempts:
-        return f"the end of its delay, in {left}"
-    last = task.attempts[-1]
-    outcome = "" if last.outcome is None else f" ({last.outcome.name.lower()})"
-    return f"the retry after attempt {last.number}{outcome}, in {left}"
+        return f"the end of its delay, in {countdown}"
+    attempt = task.attempts[-1]
+    outcome = "" if attempt.outcome is None else f" ({attempt.outcome.name.lower()})"
+    return f"the retry after attempt {attempt.number}{outcome}, in {countdown}"
 
 
 def _blocking_holds(
-    state: State, task: Task, now_ms: int, disconnected: frozenset[str], last: PlannerState | None
+    state: State, task: Task, now_ms: int, disconnected: frozenset[str], memo: PlannerState | None
 ) -> list[Hold]:
     """Return the capacity held for other owners' tasks, and for this owner's earlier tasks."""
-    view, key = PlanningView(state, InFlight(), last=last or PlannerState()), state.indexes.queue_key
+    view, key = PlanningView(state, InFlight(), memo=memo or PlannerState()), state.indexes.queue_key
     return [
         hold
         for hold in current_holds(view, Observations(disconnected=disconnected), now_ms)
@@ -248,14 +248,14 @@ def _blocking_holds(
 
 def _count_ahead(state: State, task: Task, disconnected: frozenset[str], now_ms: int) -> tuple[int, int]:
     """Count the owner's earlier tasks, and the other owners, that compete for the same nodes."""
-    key, own = state.indexes.queue_key(task), classify(task.spec)
-    nodes = [node for node in state.nodes.values() if not _unfit(node, own, disconnected, now_ms)]
-    rivals = [cls for cls in state.indexes.queue if any(can_run(node, cls, now_ms) for node in nodes)]
-    ahead = sum([state.indexes.queue[cls].count_below(key) for cls in rivals if cls.owner == own.owner])
-    return ahead, len({cls.owner for cls in rivals} - {own.owner})
+    key, target = state.indexes.queue_key(task), classify(task.spec)
+    nodes = [node for node in state.nodes.values() if not _check_node(node, target, disconnected, now_ms)]
+    classes = [cls for cls in state.indexes.queue if any(can_run(node, cls, now_ms) for node in nodes)]
+    ahead = sum([state.indexes.queue[cls].count_below(key) for cls in classes if cls.owner == target.owner])
+    return ahead, len({cls.owner for cls in classes} - {target.owner})
 
 
-def _unfit(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
+def _check_node(node: Node, cls: TaskClass, disconnected: frozenset[str], now_ms: int) -> list[str]:
     """Like ``unfit_reasons``, but also report a disconnected node."""
     detached = node.health is Health.UP and node.name in disconnected
     return [*["it has no working connection to the leader"] * detached, *unfit_reasons(node, cls, now_ms)]
@@ -277,50 +277,50 @@ def _shortages(state: State, node: Node, cls: TaskClass, holds: Sequence[Hold]) 
 
 def _slot_shortage(node: Node, needed: int, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
     resource, free = "a slot" if needed == 1 else f"{needed} slots of one node", node.slots_free
-    held = sum([hold.task_class.slots for hold in holds])
+    held_slots = sum([hold.task_class.slots for hold in holds])
     if free < needed:
         detail = f"{free} of its {node.slots} slots {'is' if free == 1 else 'are'} free, {needed} are needed"
         yield resource, detail if free else "all its slots are busy"
-    elif free - held < needed:
+    elif free - held_slots < needed:
         verb = "needs" if len(holds) == 1 else "need"
         yield (
             resource,
-            f"its free slots are kept for {_hold_ids(holds)}, which {verb} {held} slot{'s' * (held > 1)}",
+            f"its free slots are kept for {_hold_ids(holds)}, which {verb} {held_slots} slot{'s' * (held_slots > 1)}",
         )
 
 
 def _capacity_shortage(
     state: State, node: Node, needs: Needs, holds: Sequence[Hold]
 ) -> Iterator[tuple[str, str]]:
-    free, unheld = free_capacity(state, node), free_capacity(state, node)
+    free, surplus = free_capacity(state, node), free_capacity(state, node)
     for hold in holds:
-        unheld.take(hold.task_class.needs or Needs())
+        surplus.allocate(hold.task_class.needs or Needs())
     running = {task_id: state.tasks[task_id].spec.needs or Needs() for task_id in node.occupants}
-    if free.pick(Needs(needs.memory_mib)) is None:
+    if free.try_fit(Needs(needs.memory_mib)) is None:
         users = _format_running(state, [task_id for task_id, used in running.items() if used.memory_mib])
         spare, need = format_memory(max(free.memory_mib, 0)), format_memory(needs.memory_mib)
         yield "memory", f"its memory is used by {users}: {spare} free, {need} needed"
-    elif unheld.pick(Needs(needs.memory_mib)) is None:
+    elif surplus.try_fit(Needs(needs.memory_mib)) is None:
         yield "memory", f"its free memory is kept for {_hold_ids(holds)}"
     gpus = Needs(milli_gpus=needs.milli_gpus)
-    if free.pick(gpus) is None:
+    if free.try_fit(gpus) is None:
         users = _format_running(state, [task_id for task_id, used in running.items() if used.milli_gpus])
         spare, need = format_gpus(free.free_share(free.best_gpus(gpus), gpus)), format_gpus(needs.milli_gpus)
         yield "GPUs", f"its GPUs are used by {users}: {spare} free, {need} needed"
-    elif unheld.pick(gpus) is None:
+    elif surplus.try_fit(gpus) is None:
         yield "GPUs", f"its free GPUs are kept for {_hold_ids(holds)}"
 
 
 def _limit_shortage(state: State, needs: Needs, holds: Sequence[Hold]) -> Iterator[tuple[str, str]]:
     for name, cap in needs.limits:
         resource, running = f"the limit {name}={cap}", state.indexes.limits[name].running
-        held = [
+        limit_holds = [
             hold for hold in holds if hold.task_class.needs and (name, cap) in hold.task_class.needs.limits
         ]
         if len(running) >= cap:
             yield resource, f"{resource} is used by {_format_running(state, running)}"
-        elif len(running) + len(held) >= cap:
-            yield resource, f"{resource} is kept for {_hold_ids(held)}"
+        elif len(running) + len(limit_holds) >= cap:
+            yield resource, f"{resource} is kept for {_hold_ids(limit_holds)}"
 
 
 def _hold_ids(holds: Sequence[Hold]) -> str:

@@ -16,7 +16,7 @@ from raftd.scheduler.state.replicated import State
 
 
 @dataclass(frozen=True, slots=True)
-class UnfinishedJob:
+class JobProgress:
     """A job in progress.
 
     Attributes:
@@ -63,16 +63,16 @@ def _is_paused(state: State, job: Job) -> bool:
 
 def paused_count(state: State) -> int:
     """Return the number of paused pending tasks, including unmaterialized ones."""
-    large = [state.jobs[job_id] for job_id, array in state.arrays.items() if array.spec.paused]
+    array_jobs = [state.jobs[job_id] for job_id, array in state.arrays.items() if array.spec.paused]
     return state.indexes.paused.count_below(task_key(1, 0)) + sum(
-        job.uncreated for job in large if not job.stopping
+        job.uncreated for job in array_jobs if not job.stopping
     )
 
 
 def current_task_ids(state: State, job: Job) -> list[int]:
     """Return the task ids that ``with_retries`` counts, in array index order. Some may have no record."""
 
-    def newest(task_id: int) -> int:
+    def latest_id(task_id: int) -> int:
         while (task := state.tasks.get(task_id)) is not None and task.replaced_by is not None:
             task_id = task.replaced_by
         return task_id
@@ -80,10 +80,10 @@ def current_task_ids(state: State, job: Job) -> list[int]:
     task_ids = list(job.task_ids)
     for task in state.tasks.summaries(job.task_ids) if job.last_retry_id else ():
         if task.state in (TaskState.FAILED, TaskState.CANCELLED):
-            task_ids[task.id - job.first_task_id] = newest(task.id)
+            task_ids[task.id - job.first_task_id] = latest_id(task.id)
     if not job.reused:
         return task_ids
-    task_ids += [newest(task.task_id) if job.last_retry_id else task.task_id for task in job.reused]
+    task_ids += [latest_id(task.task_id) if job.last_retry_id else task.task_id for task in job.reused]
     indexes = [task.index or 0 for task in array_tasks(state, job)]
     return [task_id for _, task_id in sorted(zip(indexes, task_ids, strict=True))]
 
@@ -95,10 +95,10 @@ def active_jobs(state: State) -> Iterator[Job]:
             yield job
 
 
-def unfinished(state: State, now_ms: int, limit: int) -> tuple[UnfinishedJob, ...]:
+def list_progress(state: State, now_ms: int, limit: int) -> tuple[JobProgress, ...]:
     """Return the progress of the first ``limit`` active jobs at cluster time ``now_ms``."""
     return tuple(
-        UnfinishedJob(with_retries(state, job), sample_spec(state, job), _eta_ms(state, job, now_ms))
+        JobProgress(with_retries(state, job), sample_spec(state, job), _eta_ms(state, job, now_ms))
         for job in islice(active_jobs(state), limit)
     )
 
@@ -110,7 +110,7 @@ def sample_spec(state: State, job: Job) -> TaskSpec:
     return TaskSpec(job.kind) if task is None or task.job_id != job.id else task.spec
 
 
-def title(job: Job, spec: TaskSpec) -> str:
+def job_title(job: Job, spec: TaskSpec) -> str:
     """Return a job's name, falling back to its tasks' command line."""
     return job.name or (array_title(spec) if job.kind else "graph")
 
@@ -122,8 +122,8 @@ def _eta_ms(state: State, job: Job, now_ms: int) -> int | None:
     one for task graphs, whose tasks are heterogeneous.
     """
     finished = job.succeeded + job.failed + job.cancelled
-    first = state.tasks.get(job.first_task_id)
-    started_ms = first.attempts[0].occupied_at_ms if first is not None and first.attempts else 0
+    task = state.tasks.get(job.first_task_id)
+    started_ms = task.attempts[0].occupied_at_ms if task is not None and task.attempts else 0
     has_progress = finished and started_ms
     if not has_progress or not job.kind or job.stopping or job.finished_at_ms or _is_paused(state, job):
         return None

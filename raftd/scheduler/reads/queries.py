@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from raftd.scheduler.reads.search import Search
+from raftd.scheduler.reads.search import TaskMatcher
 from raftd.scheduler.rules.upstream_files import input_files
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.indexes import blob_key, key_task_id, tasks_for_job
@@ -96,7 +96,7 @@ class BlobPage:
     next_after: str
 
 
-def executing(state: State) -> tuple[ExecutingRow, ...]:
+def executing_rows(state: State) -> tuple[ExecutingRow, ...]:
     """Return the *Executing* table, sorted by node name and slot. A multi-slot task has one row per slot."""
     rows = []
     for name in sorted(state.nodes):
@@ -112,7 +112,7 @@ def free_nodes(state: State) -> list[Node]:
     return [node for _, node in sorted(state.nodes.items()) if node.is_available]
 
 
-def counts(state: State) -> TaskCounts:
+def count_tasks(state: State) -> TaskCounts:
     """Count tasks by state, including unmaterialized ones. Prefetched tasks count as pending."""
     count = state.indexes.count
     never_created = sum(job.uncreated for job_id in state.arrays if (job := state.jobs[job_id]).stopping)
@@ -134,7 +134,7 @@ def blob_row(state: State, record: BlobRecord) -> BlobRow:
     return BlobRow(record, names, state.indexes.blob_refcounts.get(blob_key(digest), 0))
 
 
-def blob_page(
+def list_blobs(
     state: State,
     *,
     after: str,
@@ -157,10 +157,10 @@ def blob_page(
         names = state.blob_names.values()
         digests = {name.digest for name in names if not name.removed and name.name.startswith(name_prefix)}
     records: list[BlobRecord] = []
-    for number in range(int(after or 0), BLOB_BUCKETS):
+    for bucket in range(int(after or 0), BLOB_BUCKETS):
         if len(records) >= limit:
-            return BlobPage(tuple(blob_row(state, record) for record in records), str(number))
-        for key, record in sorted(state.blobs.chunk(number).items()):
+            return BlobPage(tuple(blob_row(state, record) for record in records), str(bucket))
+        for key, record in sorted(state.blobs.chunk(bucket).items()):
             if holders is not None and record.holders not in holders:
                 continue
             if (digests is None or record.ref.digest in digests) and not (
@@ -170,7 +170,7 @@ def blob_page(
     return BlobPage(tuple(blob_row(state, record) for record in records), "")
 
 
-def task_page(
+def list_tasks(
     state: State,
     *,
     after: int = 0,
@@ -183,7 +183,7 @@ def task_page(
     task_ids: Collection[int] = (),
     without_runs: bool = False,
     since_date_ms: int = 0,
-    search: Search | None = None,
+    search: TaskMatcher | None = None,
     newest_first: bool = False,
 ) -> TaskPage:
     """Return a page of tasks in id order. An empty filter matches all tasks.
@@ -229,7 +229,7 @@ def task_page(
             and not (without_runs and candidate.spec.schedule_id)
             and (not since_date_ms or state.dates.date_ms(candidate.submitted_at_ms) >= since_date_ms)
         ):
-            matches, cost = (True, 0) if search is None else search.examine(candidate)
+            matches, cost = (True, 0) if search is None else search.match(candidate)
             scanned += cost
             if matches:
                 tasks.append(candidate)
@@ -240,7 +240,7 @@ def _counts_in(task: Task, job_id: int, reused: set[int]) -> bool:
     return not task.replaced_by and (task.job_id == job_id or job_id in task.counts_in or task.id in reused)
 
 
-def job_page(
+def list_jobs(
     state: State,
     *,
     after: int = 0,
@@ -249,7 +249,7 @@ def job_page(
     owner: str = "",
     newest_first: bool = False,
 ) -> JobPage:
-    """Return a page of jobs in id order. See ``task_page`` for the common arguments.
+    """Return a page of jobs in id order. See ``list_tasks`` for the common arguments.
 
     Args:
         unfinished_only: only jobs with pending or running tasks.
@@ -302,7 +302,7 @@ def recently_failed(state: State, limit: int) -> tuple[Task, ...]:
     return tuple(state.tasks[key_task_id(key)] for key in islice(latest, limit))
 
 
-def assignment(task: Task, access_token: str = "") -> Assignment:
+def build_assignment(task: Task, access_token: str = "") -> Assignment:
     """Build the assignment for a running or prefetched task's current attempt."""
     attempt = task.attempts[-1]
     spec, env = task.spec, dict(task.spec.env)
@@ -340,8 +340,8 @@ def assignment(task: Task, access_token: str = "") -> Assignment:
     )
 
 
-def assignments(
-    state: State, name: str, make: Callable[[Task], Assignment] = assignment
+def node_assignments(
+    state: State, name: str, build: Callable[[Task], Assignment] = build_assignment
 ) -> tuple[Assignment, ...]:
     """Return a node's assignments, sorted by slot; empty for an unknown node.
 
@@ -350,7 +350,7 @@ def assignments(
     node = state.nodes.get(name)
     if node is None:
         return ()
-    result = [make(state.tasks[task_id]) for task_id in node.task_ids]
+    result = [build(state.tasks[task_id]) for task_id in node.task_ids]
     return tuple(sorted(result, key=lambda item: item.slot))
 
 

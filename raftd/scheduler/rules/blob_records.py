@@ -35,8 +35,8 @@ def is_valid_digest(digest: str) -> bool:
 
 def is_valid_ref(ref: BlobRef) -> bool:
     """Return whether a reference has a valid digest and all numeric fields in range."""
-    fits = 0 <= ref.mode < 2**32 and -(2**63) <= ref.modified_ns < 2**63
-    return fits and is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
+    in_range = 0 <= ref.mode < 2**32 and -(2**63) <= ref.modified_ns < 2**63
+    return in_range and is_valid_digest(ref.digest) and 0 <= ref.size_bytes <= MAX_BLOB_BYTES
 
 
 def find_blob(state: State, digest: str) -> BlobRecord | None:
@@ -49,22 +49,22 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
     state, ref = ctx.state, command.ref
     if not is_valid_ref(ref):
         return Rejection("invalid_request", f"{ref.digest[:80]!r} is not a valid reference to a blob")
-    old = state.blob(ref.digest)
-    if old is not None and old.ref != ref:
+    record = state.blob(ref.digest)
+    if record is not None and record.ref != ref:
         return Rejection(
             "invalid_request",
-            f"blob {ref.digest[:12]} is recorded with {old.ref.size_bytes} bytes, not {ref.size_bytes}",
+            f"blob {ref.digest[:12]} is recorded with {record.ref.size_bytes} bytes, not {ref.size_bytes}",
         )
     if (task := state.tasks.get(command.task_id)) is not None and task.current is not None:
-        state.add_stored(task, ref.digest)
-    if old is None and (command.is_copy or not command.holders):
+        state.pin_blob(task, ref.digest)
+    if record is None and (command.is_copy or not command.holders):
         return Recorded(ref.digest, ()) if command.is_copy or command.task_id else _not_found(ref.digest)
     if not (command.holders or command.task_id) and is_lost(state, ref.digest):
         return _lost_error(ref.digest)
-    if old is not None and command.is_copy:
+    if record is not None and command.is_copy:
         # Repair does not count as use, or every member replacement would restart the retention period.
-        holders = _durable_holders(state, {*old.holders, *command.holders})
-        state.put_blob(replace(old, holders=holders))
+        holders = _durable_holders(state, {*record.holders, *command.holders})
+        state.put_blob(replace(record, holders=holders))
         return Recorded(ref.digest, holders)
     return Recorded(ref.digest, record_holders(state, ref, command.holders))
 
@@ -91,9 +91,9 @@ def record_holders(
 def _durable_holders(state: State, names: set[str]) -> tuple[str, ...]:
     """Return the sorted subset of ``names`` whose replicas count as durable."""
     members = {member.name for member in state.members}
-    others = filter(None, map(state.nodes.get, names - members))
+    nodes = filter(None, map(state.nodes.get, names - members))
     workers = {
-        node.name for node in others if not node.temporary and node.store_id not in state.removed_stores
+        node.name for node in nodes if not node.temporary and node.store_id not in state.removed_stores
     }
     return tuple(sorted(workers | (names & members)))
 
@@ -165,14 +165,14 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
         return _not_found(command.digest)
     if not record.holders:
         return _lost_error(command.digest)
-    old = state.blob_names.get(name)
-    if old is not None and old.digest != command.digest:
+    binding = state.blob_names.get(name)
+    if binding is not None and binding.digest != command.digest:
         return Rejection(
             "name_taken",
-            f"the name {name!r} refers to blob {old.digest[:12]}, and can never refer to other bytes",
+            f"the name {name!r} refers to blob {binding.digest[:12]}, and can never refer to other bytes",
             "choose another name, for example with a version",
         )
-    if old is None and len(state.blob_names) >= MAX_NAMES:
+    if binding is None and len(state.blob_names) >= MAX_NAMES:
         return Rejection(
             "invalid_request", f"there are {MAX_NAMES} names of blobs already, which is the limit"
         )
@@ -182,10 +182,10 @@ def name_blob(ctx: ApplyContext, command: NameBlob) -> Reply:
 
 def remove_blob_name(ctx: ApplyContext, command: RemoveBlobName) -> Reply:
     """Remove a name. The blob is garbage-collected once nothing else references it."""
-    old = ctx.state.blob_names.get(command.name)
-    if old is None or old.removed:
+    binding = ctx.state.blob_names.get(command.name)
+    if binding is None or binding.removed:
         return Rejection("blob_not_found", f"no blob has the name {command.name[:MAX_NAME_CHARS]!r}")
-    ctx.state.put_blob_name(replace(old, removed=True))
+    ctx.state.put_blob_name(replace(binding, removed=True))
     return Affected(1, None)
 
 

@@ -48,15 +48,15 @@ drained later, and cancellation overrides everything."""
 def cancel(ctx: ApplyContext, command: Cancel) -> Reply:
     """Cancel a task, or a job and its retries. Cancelling a finished task succeeds and leaves its outcome unchanged."""
     reason = command.reason[:MAX_REASON_CHARS] or stored_strings.cancelled_by(command.by)
-    task = find_task_or_job(ctx.state, command.task_id, command.job_id)
-    if isinstance(task, Rejection):
-        return task
-    for dependent in revivable_tasks(ctx.state, task):  # a retry must not undo an explicit cancellation
+    target = find_task_or_job(ctx.state, command.task_id, command.job_id)
+    if isinstance(target, Rejection):
+        return target
+    for dependent in revivable_tasks(ctx.state, target):  # a retry must not undo an explicit cancellation
         ctx.state.amend_task(dependent, replace(dependent, revivable=False))
-    if isinstance(task, Job):
-        return Affected(stop_job(ctx, task, reason) + _stop_retries(ctx, task, reason), None)
-    state = TaskState.CANCELLED if task.state in _WITHOUT_ATTEMPT else task.state
-    return Affected(int(_cancel(ctx, task, reason)), state)
+    if isinstance(target, Job):
+        return Affected(stop_job(ctx, target, reason) + _stop_retries(ctx, target, reason), None)
+    state = TaskState.CANCELLED if target.state in _WITHOUT_ATTEMPT else target.state
+    return Affected(int(_cancel(ctx, target, reason)), state)
 
 
 def revivable_tasks(state: State, target: Task | Job) -> Iterator[Task]:

@@ -53,26 +53,26 @@ class Resolution:
 _NO_DEPENDENCIES = Resolution()
 
 
-def merge_duplicates(after: Sequence[Dependency]) -> tuple[Dependency, ...]:
+def merge_duplicates(deps: Sequence[Dependency]) -> tuple[Dependency, ...]:
     """Merge dependencies on the same task or job. A specific condition overrides ``Condition.ANY``."""
     merged: dict[tuple[bool, int], Dependency] = {}
-    for dep in after:
+    for dep in deps:
         previous = merged.get((dep.job, dep.target))
         if previous is None or previous.condition is Condition.ANY:
             merged[dep.job, dep.target] = dep
     return tuple(merged.values())
 
 
-def validate_conditions(after: Sequence[Dependency]) -> Rejection | None:
+def validate_conditions(deps: Sequence[Dependency]) -> Rejection | None:
     """Reject contradictory conditions, and ``Condition.EACH`` anywhere but between two arrays."""
-    if any(dep.condition is Condition.EACH for dep in after):
+    if any(dep.condition is Condition.EACH for dep in deps):
         return Rejection(
             "invalid_request",
             "--after-each needs two arrays: the earlier job, and this one",
             "--after instead",
         )
-    must_fail = {(dep.job, dep.target) for dep in after if dep.condition is Condition.FAILED}
-    if any(dep.condition is Condition.OK and (dep.job, dep.target) in must_fail for dep in after):
+    must_fail = {(dep.job, dep.target) for dep in deps if dep.condition is Condition.FAILED}
+    if any(dep.condition is Condition.OK and (dep.job, dep.target) in must_fail for dep in deps):
         return Rejection(
             "invalid_request",
             "the task could never start: the same task or job must both fail and succeed",
@@ -101,7 +101,7 @@ def validate_edges(state: State, count: int) -> Rejection | None:
 
 
 def resolve_dependencies(
-    state: State, after: Sequence[Dependency], inputs: Sequence[str] = ()
+    state: State, deps: Sequence[Dependency], inputs: Sequence[str] = ()
 ) -> Resolution | Rejection:
     """Resolve a new task's dependencies against the state, rejecting unknown or evicted targets.
 
@@ -112,22 +112,22 @@ def resolve_dependencies(
     finished: list[Task | Job] = []
     cancel_reason = ""
     sources = input_sources(inputs)
-    if (rejection := validate_conditions((*after, *sources))) is not None:
+    if (rejection := validate_conditions((*deps, *sources))) is not None:
         return rejection
-    for dep in merge_duplicates((*after, *sources)):
+    for dep in merge_duplicates((*deps, *sources)):
         target = state.jobs.get(dep.target) if dep.job else state.tasks.get(dep.target)
         if target is None:
-            name, code = (
+            label, code = (
                 (f"j{dep.target}", "job_not_found") if dep.job else (f"t{dep.target}", "task_not_found")
             )
             if dep in sources:
                 return Rejection(
                     code,
-                    f"there are no files of {name}: it does not exist, or its record was deleted",
+                    f"there are no files of {label}: it does not exist, or its record was deleted",
                     "raftctl task list",
                 )
             hint = "leave out dependencies that have ended"
-            return Rejection(code, f"the task depends on {name}, which does not exist", hint)
+            return Rejection(code, f"the task depends on {label}, which does not exist", hint)
         if isinstance(target, Task) and target.spec.cron:
             return Rejection(
                 "invalid_request",
@@ -150,7 +150,7 @@ def resolve_dependencies(
 
 def resolve_task(
     state: State,
-    after: Sequence[Dependency],
+    deps: Sequence[Dependency],
     spec: TaskSpec,
     index: int | None = None,
     values: Sequence[Value] = (),
@@ -162,9 +162,9 @@ def resolve_task(
         spec, index, values: those of the first task.
         file_cache: upstream files already listed for the same request. Updated in place.
     """
-    if not after and not spec.inputs:
+    if not deps and not spec.inputs:
         return _NO_DEPENDENCIES
-    resolution = resolve_dependencies(state, after, spec.inputs)
+    resolution = resolve_dependencies(state, deps, spec.inputs)
     if isinstance(resolution, Resolution):
         file_cache = {} if file_cache is None else file_cache
         for source in resolution.finished:
@@ -204,8 +204,8 @@ def _count_retries(ctx: ApplyContext) -> None:
         dependents = [state.tasks[task_id] for task_id in state.indexes.find_dependents(job_id, True)]
         for task in dependents:
             finish_pending(ctx, task, TaskState.CANCELLED, reason)
-        for large_id in sorted({task.job_id or 0 for task in dependents} & state.arrays.keys()):
-            stop_job(ctx, state.jobs[large_id], reason)
+        for array_id in sorted({task.job_id or 0 for task in dependents} & state.arrays.keys()):
+            stop_job(ctx, state.jobs[array_id], reason)
 
 
 def _count_retry(ctx: ApplyContext, job: Job, task: Task) -> None:
@@ -227,17 +227,17 @@ def _count_retry(ctx: ApplyContext, job: Job, task: Task) -> None:
 def _propagate(ctx: ApplyContext, upstream: Task | Job) -> None:
     state = ctx.state
     job = isinstance(upstream, Job)
-    before: tuple[Dependency, ...] = ()
+    deps: tuple[Dependency, ...] = ()
     remaining: tuple[Dependency, ...] = ()
     condition = Condition.ANY
     files = UpstreamFiles(state, upstream)
     for task_id in state.indexes.find_dependents(upstream.id, job):
         task = state.tasks[task_id]
-        if task.after is not before:
+        if task.after is not deps:
             # Array tasks share one dependency tuple. Compute its replacement once to preserve the sharing.
-            before = task.after
-            condition = next(dep.condition for dep in before if dep.target == upstream.id and dep.job == job)
-            remaining = tuple([dep for dep in before if dep.target != upstream.id or dep.job != job])
+            deps = task.after
+            condition = next(dep.condition for dep in deps if dep.target == upstream.id and dep.job == job)
+            remaining = tuple([dep for dep in deps if dep.target != upstream.id or dep.job != job])
         if not _is_met(condition, upstream):
             finish_pending(ctx, task, TaskState.CANCELLED, _cancel_reason(upstream), revivable=True)
             continue
@@ -247,7 +247,7 @@ def _propagate(ctx: ApplyContext, upstream: Task | Job) -> None:
         else:
             _drop_dependency(ctx, task, remaining, upstream.id, job, spec)
     if isinstance(upstream, Job) and (current := state.jobs[upstream.id]).returned:
-        state.release_returned(current)
+        state.unpin_outputs(current)
 
 
 def job_throttle(job_id: int) -> Dependency:
@@ -261,11 +261,11 @@ def release_throttled(ctx: ApplyContext, job: Job) -> None:
     Previously released tasks count as running, even while they wait for a slot or another attempt.
     """
     dependents = ctx.state.indexes.dependents
-    first, last = (dependency_key(job.id, True, task_id) for task_id in (job.task_ids[0], job.task_ids[-1]))
-    throttled = dependents.count_below(last + 1) - dependents.count_below(first)
-    free = job.max_running - (job.unfinished_count - throttled)
+    low, high = (dependency_key(job.id, True, task_id) for task_id in (job.task_ids[0], job.task_ids[-1]))
+    throttled = dependents.count_below(high + 1) - dependents.count_below(low)
+    headroom = job.max_running - (job.unfinished_count - throttled)
     throttle = job_throttle(job.id)
-    for key in dependents.between(first, last, max(free, 0)):
+    for key in dependents.between(low, high, max(headroom, 0)):
         task = ctx.state.tasks[key_task_id(key)]
         _drop_dependency(ctx, task, tuple([dep for dep in task.after if dep != throttle]), job.id, True)
 
@@ -292,10 +292,10 @@ def _drop_dependency(
         ctx.state.replace_task(task, updated := replace(updated, spec=spec))
     if not remaining:
         ctx.task_changed(TaskChange.RELEASED, updated)
-        large = ctx.state.arrays.get(task.job_id or 0)
-        if large is not None and large.after and not large.released_at_ms:
+        template = ctx.state.arrays.get(task.job_id or 0)
+        if template is not None and template.after and not template.released_at_ms:
             # Tasks materialized later must use the same release time.
-            ctx.state.arrays[large.job_id] = replace(large, released_at_ms=ctx.now_ms)
+            ctx.state.arrays[template.job_id] = replace(template, released_at_ms=ctx.now_ms)
 
 
 def _is_finished(target: Task | Job) -> bool:
@@ -318,8 +318,8 @@ def _succeeded(target: Task | Job) -> bool:
 
 def _cancel_reason(target: Task | Job) -> str:
     if _succeeded(target):
-        name = stored_strings.reference(target.id, is_job=isinstance(target, Job))
-        return stored_strings.DEPENDENCY_SUCCEEDED.format(target=name)
+        label = stored_strings.reference(target.id, is_job=isinstance(target, Job))
+        return stored_strings.DEPENDENCY_SUCCEEDED.format(target=label)
     if isinstance(target, Task):
         if target.state is TaskState.FAILED:
             return stored_strings.DEPENDENCY_FAILED.format(id=target.id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending
-from raftd.scheduler.rules.nodes import dismiss
+from raftd.scheduler.rules.nodes import dismiss_worker
 from raftd.scheduler.state import stored_strings
 from raftd.scheduler.state.commands import Invite, Uninvite
 from raftd.scheduler.state.model import MAX_DURATION_MS, SUBMITTING_ROLES, Dismissal, Invitation, TaskState
@@ -18,8 +18,8 @@ MAX_NAME_CHARS = 64
 
 def current_invitations(state: State, now_ms: int) -> tuple[Invitation, ...]:
     """Return the invitations that are valid or still in use by a worker, oldest first."""
-    used = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
-    return tuple(inv for inv in state.invitations if inv.is_valid(now_ms) or inv.id in used)
+    used_ids = {node.invitation for node in state.nodes.values() if not node.is_locked_out}
+    return tuple(inv for inv in state.invitations if inv.is_valid(now_ms) or inv.id in used_ids)
 
 
 def invite(ctx: ApplyContext, command: Invite) -> Reply:
@@ -42,11 +42,11 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
     if Invitation.derive_id(command.token_digest) in [inv.id for inv in current]:
         return Rejection("name_taken", "another invitation has the same token", "run the command again")
     expiry_ms = ctx.now_ms + command.duration_ms if command.duration_ms else 0
-    new = Invitation(command.name, command.role, command.token_digest, expiry_ms)
-    ctx.state.invitations = (*current, new)
-    if new.role in SUBMITTING_ROLES:
-        ctx.state.withdrawn_owners -= {new.name}
-    ctx.cluster_changed(ClusterChange.INVITED, f"{new.name} as {new.role}")
+    invitation = Invitation(command.name, command.role, command.token_digest, expiry_ms)
+    ctx.state.invitations = (*current, invitation)
+    if invitation.role in SUBMITTING_ROLES:
+        ctx.state.withdrawn_owners -= {invitation.name}
+    ctx.cluster_changed(ClusterChange.INVITED, f"{invitation.name} as {invitation.role}")
     return Affected(1, None)
 
 
@@ -69,7 +69,7 @@ def uninvite(ctx: ApplyContext, command: Uninvite) -> Reply:
                 finish_pending(ctx, task, TaskState.CANCELLED, reason)
     workers = [node for node in state.nodes.values() if node.invitation in ids and not node.is_locked_out]
     for node in workers:
-        dismiss(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
+        dismiss_worker(ctx, node, Dismissal.AT_ONCE if command.now else Dismissal.AFTER_TASKS)
     state.invitations = tuple(
         replace(inv, withdrawn=True) if inv.name == command.name else inv for inv in state.invitations
     )

@@ -19,7 +19,7 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Affected, ClusterChange, Rejection, Reply
 
 
-def next_step(keys: Keys, removed_count: int) -> Keys | None:
+def next_phase(keys: Keys, removed_count: int) -> Keys | None:
     """Return the keys for the next rotation phase, or None if the rotation must restart with a fresh key.
 
     Args:
@@ -39,8 +39,8 @@ def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
             "change_pending", "another command is replacing the key", "raftctl cluster renew-key"
         )
     keys = ctx.state.keys = command.after
-    valid = ", ".join(fingerprint[:8] for fingerprint in keys.trusted)
+    fingerprints = ", ".join(fingerprint[:8] for fingerprint in keys.trusted)
     ctx.cluster_changed(
-        ClusterChange.KEY_REPLACED, f"{'in progress' if keys.new else 'ended'}; valid keys: {valid}"
+        ClusterChange.KEY_REPLACED, f"{'in progress' if keys.new else 'ended'}; valid keys: {fingerprints}"
     )
     return Affected(1, None)

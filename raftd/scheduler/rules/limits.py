@@ -139,9 +139,9 @@ def validate_kind(state: State, kind: str) -> Rejection | None:
     """Reject a task kind that no node has ever offered."""
     if kind in state.kinds:
         return None
-    offered = ", ".join(sorted(state.kinds)) or "none yet"
+    kinds = ", ".join(sorted(state.kinds)) or "none yet"
     return Rejection(
-        "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {offered}"
+        "unknown_kind", f"no node has ever offered tasks of kind {kind!r}", f"the kinds are: {kinds}"
     )
 
 
@@ -150,22 +150,22 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
 
     Conflicts with the schedule ``replaced_id`` are ignored, because the same command cancels it.
     """
-    known, limits_by_owner = state.indexes.limits, state.indexes.limits_by_owner
-    new: dict[str, int] = {}
+    index, limits_by_owner = state.indexes.limits, state.indexes.limits_by_owner
+    new_limits: dict[str, int] = {}
     new_by_owner: dict[str, set[str]] = {}
     for spec in specs:
         for name, limit in () if spec.needs is None else spec.needs.limits:
-            other = known[name].maximum if name in known else new.setdefault(name, limit)
-            user = ""
-            if other != limit:
-                user = (
-                    _first_user(state, name, replaced_id) if name in known else "another task of this request"
+            maximum = index[name].maximum if name in index else new_limits.setdefault(name, limit)
+            conflict = ""
+            if maximum != limit:
+                conflict = (
+                    _limit_user(state, name, replaced_id) if name in index else "another task of this request"
                 )
-            if user:
+            if conflict:
                 return Rejection(
                     "invalid_request",
-                    f"the limit {name} cannot be {limit}: {user} has {name}={other} and has not ended",
-                    f"--limit {name}={other}, or another name, or wait until no task has this limit",
+                    f"the limit {name} cannot be {limit}: {conflict} has {name}={maximum} and has not ended",
+                    f"--limit {name}={maximum}, or another name, or wait until no task has this limit",
                 )
             if name not in limits_by_owner.get(spec.owner, ()):
                 new_by_owner.setdefault(spec.owner, set()).add(name)
@@ -178,18 +178,18 @@ def validate_named_limits(state: State, specs: Iterable[TaskSpec], replaced_id: 
                 f"one owner may have {quota}",
                 "let tasks share limits, or wait until some of them have ended",
             )
-    if len(known) + len(new) <= MAX_LIMIT_NAMES:
+    if len(index) + len(new_limits) <= MAX_LIMIT_NAMES:
         return None
-    example = f", such as {_first_user(state, min(largest_share(limits_by_owner)))}," if known else ""
+    example = f", such as {_limit_user(state, min(largest_share(limits_by_owner)))}," if index else ""
     return Rejection(
         "invalid_request",
-        f"the tasks that have not ended{example} would have {len(known) + len(new)} different limits; "
+        f"the tasks that have not ended{example} would have {len(index) + len(new_limits)} different limits; "
         f"at most {MAX_LIMIT_NAMES} are allowed",
         "let tasks share limits, or wait until some of them have ended",
     )
 
 
-def _first_user(state: State, name: str, except_id: int = 0) -> str:
+def _limit_user(state: State, name: str, except_id: int = 0) -> str:
     """Describe the oldest unfinished task that uses a limit, ignoring ``except_id``. Return "" if there is none."""
     task_ids = state.indexes.limits[name].task_ids
     return next((task_label(state, task_id) for task_id in task_ids if task_id != except_id), "")
@@ -302,7 +302,7 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
             "submit it in parts, or raise max_queue: raftctl settings --help",
         )
     indexes = (array.last_index, *array.further_indexes)
-    ascending = all(before < after for before, after in pairwise(indexes))
+    ascending = all(lower < upper for lower, upper in pairwise(indexes))
     if not 0 <= array.first_index <= array.last_index <= indexes[-1] <= MAX_ARRAY_INDEX or not ascending:
         return Rejection(
             "invalid_request",
@@ -341,8 +341,8 @@ def _validate_parameters(array: ArraySpec) -> Rejection | None:
         )
     count = array.combination_count
     is_complete = (array.first_index, array.size) == (0, count)
-    fits = array.index_at(array.size - 1) < count if array.partial else is_complete
-    if len(set(array.names)) < len(array.parameters) or not fits:
+    in_range = array.index_at(array.size - 1) < count if array.partial else is_complete
+    if len(set(array.names)) < len(array.parameters) or not in_range:
         return Rejection(
             "invalid_request",
             f"the array has {array.size} indexes for {count} combinations of values, or a name twice",

@@ -45,7 +45,7 @@ def change_members(
     outgoing: frozenset[int],
 ) -> None:
     """Reconcile member and node records with a new Raft configuration."""
-    state, by = ctx.state, changes[0].by if changes else ""
+    state, actor = ctx.state, changes[0].by if changes else ""
     members: list[MemberRecord] = []
     removed: list[MemberRecord] = []
     for member in _apply_changes(state.members, changes):
@@ -54,22 +54,22 @@ def change_members(
         elif member.store_id in learners:
             members.append(replace(member, standing=Standing.LEARNER))
         elif member.store_id in outgoing:
-            members.append(replace(member, standing=Standing.LEAVING, promote=False, replaces=0, by=by))
+            members.append(replace(member, standing=Standing.LEAVING, promote=False, replaces=0, by=actor))
         else:
             removed.append(member)
-    remaining = {member.store_id for member in members}
+    store_ids = {member.store_id for member in members}
     # Clear ``replaces`` on learners whose target has just been removed.
     state.members = tuple(
-        member if not member.replaces or member.replaces in remaining else replace(member, replaces=0)
+        member if not member.replaces or member.replaces in store_ids else replace(member, replaces=0)
         for member in members
     )
     _clear_handoffs(state)
     state.removed_stores |= {member.store_id for member in removed}
     for member in removed:
         # A leaving member is removed by a later entry, which does not record who requested the change.
-        ctx.by = member.by if member.standing is Standing.LEAVING else by
-        _retire(ctx, member)
-    ctx.by = by
+        ctx.by = member.by if member.standing is Standing.LEAVING else actor
+        _retire_member(ctx, member)
+    ctx.by = actor
     for member in state.members:
         _update_role(ctx, member)
     ctx.effects.append(MembersChanged(ctx.index, state.members, tuple(removed)))
@@ -83,20 +83,20 @@ def _apply_changes(
     for change in changes:
         if change.kind is MembershipChangeKind.REMOVE:
             continue
-        old = records.get(change.store_id)
+        existing = records.get(change.store_id)
         records[change.store_id] = MemberRecord(
-            change.name if old is None else old.name,
+            change.name if existing is None else existing.name,
             change.store_id,
-            change.address if old is None else old.address,
+            change.address if existing is None else existing.address,
             Standing.LEARNER,
             change.promote,
             change.replaces,
-            change.by if old is None else old.by,
+            change.by if existing is None else existing.by,
         )
     return list(records.values())
 
 
-def _retire(ctx: ApplyContext, member: MemberRecord) -> None:
+def _retire_member(ctx: ApplyContext, member: MemberRecord) -> None:
     """Stop placing tasks on a removed member. Its attempts may continue until its lease expires."""
     remove_holder(ctx.state, member.name)
     node = ctx.state.node_by_store(member.store_id)
@@ -150,8 +150,8 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
 
     Assumes that all earlier changes have been applied; the Raft core accepts no new one until then.
     """
-    stores = {change.store_id for change in changes}
-    if not changes or len(stores) < len(changes):
+    store_ids = {change.store_id for change in changes}
+    if not changes or len(store_ids) < len(changes):
         return Rejection(
             "invalid_change", "a membership change must change at least one store, and each store only once"
         )
@@ -159,10 +159,10 @@ def validate_changes(state: State, changes: Sequence[MembershipChange]) -> Rejec
     rejection = next((rejection for rejection in rejections if rejection is not None), None)
     if rejection is not None:
         return rejection
-    after = {member.store_id: member.voter for member in state.members}
+    is_voter = {member.store_id: member.voter for member in state.members}
     for change in changes:
-        after[change.store_id] = change.kind is MembershipChangeKind.ADD_VOTER
-    if not any(after.values()):
+        is_voter[change.store_id] = change.kind is MembershipChangeKind.ADD_VOTER
+    if not any(is_voter.values()):
         return Rejection(
             "invalid_change", "no voter would be left", "to stop the whole cluster: raftctl cluster down"
         )
@@ -198,7 +198,7 @@ def _validate_change(state: State, change: MembershipChange) -> Rejection | None
             f"store {change.store_id:016x} was removed from this cluster and cannot be added again",
             "add the node with a new data directory: raftctl node add",
         )
-    rejection = _validate_new(state, change) if member is None else _validate_existing(state, change, member)
+    rejection = _validate_join(state, change) if member is None else _validate_existing(state, change, member)
     return rejection or _validate_replacement(state, change)
 
 
@@ -213,7 +213,7 @@ def _validate_existing(state: State, change: MembershipChange, member: MemberRec
     )
 
 
-def _validate_new(state: State, change: MembershipChange) -> Rejection | None:
+def _validate_join(state: State, change: MembershipChange) -> Rejection | None:
     if not 0 < change.store_id <= MAX_U64:
         return Rejection("invalid_request", "a member needs a store id")
     if not 0 < len(change.name) <= MAX_NAME_CHARS or not 0 < len(change.address) <= MAX_TEXT_CHARS:

@@ -74,8 +74,8 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     )
     if rejection is not None:
         return rejection
-    for other in _conflicting_nodes(state, command):
-        drop_node(ctx, other)
+    for stale_node in _conflicting_nodes(state, command):
+        drop_node(ctx, stale_node)
     kinds = tuple(sorted(set(command.kinds)))
     labels = tuple(sorted(dict(command.labels).items()))
     if len(state.kinds) > MAX_KNOWN_KINDS:
@@ -128,7 +128,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     if isinstance(node, Rejection):
         return node
     if command.stopped:
-        return _node_stopped(ctx, node)
+        return _handle_shutdown(ctx, node)
     kept = {task_id for task_id in node.occupants if state.tasks[task_id].attempts[-1].token in command.kept}
     down_at_ms = ctx.now_ms if node.health is Health.UP else node.down_at_ms
     slots = NodeSlots(
@@ -148,7 +148,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
     return Lost(node.name, ended_count)
 
 
-def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
+def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     """Handle a worker's graceful shutdown. Keep its record only if it may rejoin."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.retain_only(set(), ctx.now_ms)
@@ -158,7 +158,7 @@ def _node_stopped(ctx: ApplyContext, node: Node) -> Reply:
     for task_id in node.task_ids:
         end_attempt(ctx, ctx.state.tasks[task_id], AttemptOutcome.NOT_STARTED, reason)
     if node.temporary or node.dismissal or node.store_id in ctx.state.removed_stores:
-        dismiss(ctx, updated, Dismissal.AT_ONCE)
+        dismiss_worker(ctx, updated, Dismissal.AT_ONCE)
     return Lost(node.name, len(node.task_ids))
 
 
@@ -185,7 +185,7 @@ def drop_node(ctx: ApplyContext, node: Node) -> None:
     remove_holder(ctx.state, node.name)
 
 
-def dismiss(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
+def dismiss_worker(ctx: ApplyContext, node: Node, dismissal: Dismissal) -> None:
     """Drain a worker and tell it to leave. Its attempts stay current, because they may still be running."""
     if node.health is Health.LOST:
         drop_node(ctx, node)
@@ -272,7 +272,7 @@ def forget_node(ctx: ApplyContext, command: ForgetNode) -> Reply:
             else "stop it, and wait until its lease has expired",
             retryable=True,
         )
-    dismiss(ctx, node, Dismissal.AT_ONCE)
+    dismiss_worker(ctx, node, Dismissal.AT_ONCE)
     return NodeDeleted(node.name)
 
 
@@ -295,8 +295,8 @@ def _update(ctx: ApplyContext, old: Node, new: Node) -> NodeUpdated:
 
 
 def _not_found(state: State, name: str) -> Rejection:
-    known = ", ".join(sorted(state.nodes)) or "none yet"
-    hint = f"the nodes are: {known[:1_000]}"
+    names = ", ".join(sorted(state.nodes)) or "none yet"
+    hint = f"the nodes are: {names[:1_000]}"
     return Rejection("node_not_found", f"no node {name[:MAX_TEXT_CHARS]!r} has registered", hint)
 
 
@@ -305,41 +305,39 @@ def _record_out_of_memory(ctx: ApplyContext, address: str) -> None:
 
     A node that the OOM killer has terminated cannot report the event itself.
     """
-    host = _host(address)
+    host = _parse_host(address)
     for node in list(ctx.state.nodes.values()):
-        if _host(node.address) == host and node.health is Health.UP:
+        if _parse_host(node.address) == host and node.health is Health.UP:
             ctx.state.put_node(replace(node, out_of_memory_at_ms=ctx.now_ms))
 
 
-def _host(address: str) -> str:
+def _parse_host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
 def _end_attempts(
-    ctx: ApplyContext, node: Node, reason: str, heard_ms: int, kept: Collection[int] = ()
+    ctx: ApplyContext, node: Node, reason: str, seen_ms: int, exclude: Collection[int] = ()
 ) -> int:
     """End a node's running and prefetched attempts. Their slots must already have been freed.
 
     If the host recently ran out of memory, the running tasks are suspects (see ``occupy_vacate.settle``).
 
     Args:
-        heard_ms: the last contact with the node, used as the attempts' end time; 0 if unknown.
-        kept: ids of tasks whose attempts continue.
+        seen_ms: the last contact with the node, used as the attempts' end time; 0 if unknown.
+        exclude: ids of tasks whose attempts continue.
 
     Returns:
         The number of attempts ended.
     """
-    task_ids = [task_id for task_id in node.task_ids if task_id not in kept]
+    task_ids = [task_id for task_id in node.task_ids if task_id not in exclude]
     oom_at_ms = node.out_of_memory_at_ms
-    suspect = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < OUT_OF_MEMORY_WINDOW_MS
+    recent_oom = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < OUT_OF_MEMORY_WINDOW_MS
     for task_id in task_ids:
         # Read each task inside the loop: ending one attempt can modify other tasks in its job.
         task = ctx.state.tasks[task_id]
         # The attempt may have been placed after the last contact.
-        ended_ms = (
-            min(max(heard_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if heard_ms else ctx.now_ms
-        )
-        if suspect and task.state is TaskState.RUNNING:
+        ended_ms = min(max(seen_ms, task.attempts[-1].occupied_at_ms), ctx.now_ms) if seen_ms else ctx.now_ms
+        if recent_oom and task.state is TaskState.RUNNING:
             message = stored_strings.AFTER_OUT_OF_MEMORY.format(reason=reason)
             end_attempt(ctx, task, AttemptOutcome.OUT_OF_MEMORY, message, times_ms=(0, ended_ms))
         else:
@@ -435,16 +433,16 @@ def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
     )
 
 
-def _validate_takeover(state: State, command: RegisterNode, other: Node) -> Rejection | None:
+def _validate_takeover(state: State, command: RegisterNode, holder: Node) -> Rejection | None:
     """Allow taking over another node's name or store id only if the claimant is a member and that node is lost."""
     is_member = state.member(command.store_id) is not None
-    if is_member and other.health is Health.LOST:
+    if is_member and holder.health is Health.LOST:
         return None
-    if other.store_id == command.store_id:
-        return _identity_error(command, other.name, other.store_id)
+    if holder.store_id == command.store_id:
+        return _identity_error(command, holder.name, holder.store_id)
     return Rejection(
         "name_taken",
-        f"node name {command.name!r} belongs to store {other.store_id:016x}, not {command.store_id:016x}",
+        f"node name {command.name!r} belongs to store {holder.store_id:016x}, not {command.store_id:016x}",
         "wait until its lease has expired" if is_member else "give the new node another name",
         retryable=is_member,
     )

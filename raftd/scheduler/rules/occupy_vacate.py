@@ -190,27 +190,27 @@ def settle(
                 TaskState.FAILED, charge, 0, reason or stored_strings.DEFAULT_FAILURE_REASONS[outcome]
             )
         backoff = task.spec.backoff or Backoff()
-        delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, mix(random_u64, task.id))
+        delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, splitmix64(random_u64, task.id))
         return Settlement(TaskState.PENDING, charge, delay_ms, "")
     if charge is Charge.CRASH:
         crashes = task.crashes + 1
-        if outcome is AttemptOutcome.OUT_OF_MEMORY and (hold := _hold_reason(task)):
-            return Settlement(TaskState.FAILED, charge, 0, hold)
+        if outcome is AttemptOutcome.OUT_OF_MEMORY and (oom_reason := _oom_failure_reason(task)):
+            return Settlement(TaskState.FAILED, charge, 0, oom_reason)
         if crashes >= crash_limit:
             return Settlement(
                 TaskState.FAILED, charge, 0, stored_strings.CRASH_LIMIT.format(count=crashes, reason=reason)
             )
         return Settlement(TaskState.PENDING, charge, 0, "")
     delay_ms = backoff_ms(
-        task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, mix(random_u64, task.id)
+        task.returns + 1, RETURN_BACKOFF_FIRST_MS, RETURN_BACKOFF_MAX_MS, splitmix64(random_u64, task.id)
     )
     return Settlement(TaskState.PENDING, charge, delay_ms, "")
 
 
-def _hold_reason(task: Task) -> str:
+def _oom_failure_reason(task: Task) -> str:
     """Return why a task is put on hold after an out-of-memory node loss, or "" if it may be requeued."""
-    earlier = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
-    nodes = sorted(earlier | {task.attempts[-1].node})
+    oom_nodes = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
+    nodes = sorted(oom_nodes | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:
         return ""
     return stored_strings.on_hold(task.id, nodes)
@@ -230,7 +230,7 @@ def backoff_ms(retry_number: int, first_ms: int, max_ms: int, random_u64: int) -
     return full_ms - half_ms + random_u64 % (half_ms + 1)
 
 
-def mix(random_u64: int, salt: int) -> int:
+def splitmix64(random_u64: int, salt: int) -> int:
     """Derive a 64-bit pseudorandom value from a seed and a salt (SplitMix64 finalizer, Steele et al. 2014)."""
     mask = (1 << 64) - 1
     value = (random_u64 + salt * 0x9E3779B97F4A7C15) & mask
@@ -264,14 +264,14 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     if rejection is not None:
         return rejection
     # If the slot has been freed since the proposal, start the attempt immediately.
-    waits = command.reserve and slots.is_occupied(command.slot)
-    if waits:
+    is_prefetch = command.reserve and slots.is_occupied(command.slot)
+    if is_prefetch:
         rejection = _validate_prefetch(state, slots, command.slot)
         if rejection is not None:
             return rejection
     needs = task.spec.needs
     gpus = (
-        () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, waits=waits)
+        () if needs is None else _pick_gpus(state, slots, needs, command.slot // task.spec.slots, is_prefetch)
     )
     if isinstance(gpus, Rejection):
         return gpus
@@ -282,7 +282,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         slot=command.slot,
         incarnation=node.incarnation,
         token=FencingToken(state.epoch, state.token_counter),
-        occupied_at_ms=0 if waits else ctx.now_ms,
+        occupied_at_ms=0 if is_prefetch else ctx.now_ms,
         extra_slots=command.extra_slots,
         seal=command.seal,
         gpus=gpus,
@@ -290,17 +290,17 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
     history = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
     placed = replace(
         task,
-        state=TaskState.RESERVED if waits else TaskState.RUNNING,
+        state=TaskState.RESERVED if is_prefetch else TaskState.RUNNING,
         attempts=(*history, attempt),
         changed_index=ctx.index,
     )
     state.replace_task(task, placed)
     ctx.effects.append(Assigned(ctx.index, node.name, node.incarnation, placed, attempt))
-    if waits:
+    if is_prefetch:
         # Prefetching is visible only to the executor. Users still see the task as pending.
         slots.reserve(command.slot, task.id)
     else:
-        slots.run(attempt.slots, task.id)
+        slots.occupy(attempt.slots, task.id)
         _report_running(ctx, placed, node.name)
     return Occupied(task.id, attempt.number, attempt.token)
 
@@ -336,13 +336,13 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
             f"attempt {command.attempt} of t{task.id} with token {command.token} is not the current one",
         )
     outcome, reason, result = command.outcome, command.reason, command.result
-    output_files = command.output_files
-    error = result_error(result, state.settings) or (outputs_error(output_files) if output_files else "")
+    outputs = command.output_files
+    error = validate_result(result, state.settings) or (validate_outputs(outputs) if outputs else "")
     if error:
         # Rejecting the command would leak the slot, so end the attempt and discard the invalid result and files.
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, error
-        result, output_files = None, ()
+        result, outputs = None, ()
     measured = command.measured
     if measured.exit_status is not None and not 0 <= measured.exit_status < 256:
         measured = replace(measured, exit_status=None)
@@ -352,7 +352,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.ended_at_ms, ctx.now_ms)
-    ended = end_attempt(ctx, task, outcome, reason, result, output_files, times_ms, measured)
+    ended = end_attempt(ctx, task, outcome, reason, result, outputs, times_ms, measured)
     if measured.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, measured.usage)
     if isinstance(ended.result, BlobRef):
@@ -370,9 +370,9 @@ def _is_valid_usage(usage: Usage) -> bool:
 def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
     """Aggregate an attempt's resource usage into its job, so that queries need not scan the job's tasks."""
     job = ctx.state.jobs[job_id]
-    before = job.usage or Usage()
-    peak_bytes = max(before.peak_memory_bytes, usage.peak_memory_bytes)
-    total = Usage(peak_bytes, min(before.cpu_ms + usage.cpu_ms, MAX_TIME_MS))
+    job_usage = job.usage or Usage()
+    peak_bytes = max(job_usage.peak_memory_bytes, usage.peak_memory_bytes)
+    total = Usage(peak_bytes, min(job_usage.cpu_ms + usage.cpu_ms, MAX_TIME_MS))
     ctx.state.put_job(replace(job, usage=total, changed_index=ctx.index))
 
 
@@ -382,8 +382,8 @@ def flush_slots(ctx: ApplyContext) -> None:
     This is deferred because one entry may finish several short tasks that ran back to back on a slot. Only the task
     after them needs to be marked as running.
     """
-    loaded, ctx.slots = ctx.slots, {}
-    for slots in loaded.values():
+    buffers, ctx.slots = ctx.slots, {}
+    for slots in buffers.values():
         if not slots.changed:
             continue
         promoted = slots.promote()
@@ -532,16 +532,16 @@ def _validate_prefetch(state: State, slots: NodeSlots, slot: int) -> Rejection |
 
 
 def _pick_gpus(
-    state: State, slots: NodeSlots, needs: Needs, position: int, *, waits: bool
+    state: State, slots: NodeSlots, needs: Needs, position: int, is_prefetch: bool
 ) -> tuple[str, ...] | Rejection:
     """Check a new attempt's resource requests and named limits, and return the GPUs to assign to it."""
-    if waits:
+    if is_prefetch:
         # The executor starts prefetched attempts on its own, so resources could not be checked at start time.
         return _retryable("a task that needs memory, GPUs or a limit cannot be reserved")
     for name, limit in needs.limits:
         if len(state.indexes.limits[name].running) >= limit:
             return _retryable(f"the limit {name}={limit} is reached")
-    gpus = free_capacity(state, slots.node, slots.executing).pick(needs, position)
+    gpus = free_capacity(state, slots.node, slots.executing).try_fit(needs, position)
     if gpus is None:
         return _retryable(f"node {slots.node.name!r} has too little free memory or too few free GPUs")
     return gpus
@@ -551,7 +551,7 @@ def _retryable(message: str) -> Rejection:
     return Rejection("rejected", message, retryable=True)
 
 
-def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
+def validate_result(result: bytes | BlobRef | None, settings: Settings) -> str:
     """Return an error message for an invalid result, or "" if it is valid."""
     if isinstance(result, BlobRef):
         return "" if is_valid_ref(result) else stored_strings.INVALID_RESULT
@@ -562,7 +562,7 @@ def result_error(result: bytes | BlobRef | None, settings: Settings) -> str:
     return ""
 
 
-def outputs_error(files: tuple[tuple[str, BlobRef], ...]) -> str:
+def validate_outputs(files: tuple[tuple[str, BlobRef], ...]) -> str:
     """Return an error message for invalid output files, or "" if they are valid."""
     if len(files) > MAX_FILES:
         return stored_strings.TOO_MANY_OUTPUTS.format(count=len(files), limit=MAX_FILES)

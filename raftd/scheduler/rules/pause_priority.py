@@ -34,8 +34,8 @@ def set_priority(ctx: ApplyContext, command: SetPriority) -> Reply:
             # Intern the spec so that array tasks keep sharing one object.
             spec = ctx.intern(replace(task.spec, priority=priority))
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
-    if isinstance(target, Job) and not target.stopping and (large := state.arrays.get(target.id)):
-        state.arrays[target.id] = replace(large, spec=ctx.intern(replace(large.spec, priority=priority)))
+    if isinstance(target, Job) and not target.stopping and (array := state.arrays.get(target.id)):
+        state.arrays[target.id] = replace(array, spec=ctx.intern(replace(array.spec, priority=priority)))
     if isinstance(target, Job) and state.format >= 7:
         state.put_job(replace(target, priority=priority))
     return affected
@@ -68,12 +68,12 @@ def set_paused(ctx: ApplyContext, command: SetPaused) -> Reply:
 
 def pause_task(ctx: ApplyContext, task: Task, paused: bool) -> None:
     """Pause or resume an unfinished task, and restart its queue timeout."""
-    new = replace(task, spec=ctx.intern(replace(task.spec, paused=paused)), changed_index=ctx.index)
+    updated = replace(task, spec=ctx.intern(replace(task.spec, paused=paused)), changed_index=ctx.index)
     if task.spec.queue_timeout_ms:
-        new = replace(new, not_before_ms=max(task.not_before_ms, ctx.now_ms))
-    ctx.state.replace_task(task, new)
-    if paused and new.state is TaskState.RESERVED:
-        retract(ctx, new, stored_strings.PAUSED)
+        updated = replace(updated, not_before_ms=max(task.not_before_ms, ctx.now_ms))
+    ctx.state.replace_task(task, updated)
+    if paused and updated.state is TaskState.RESERVED:
+        retract(ctx, updated, stored_strings.PAUSED)
 
 
 def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
@@ -81,10 +81,10 @@ def _pause_job(ctx: ApplyContext, job: Job, paused: bool) -> None:
     job = replace(job, paused=paused, changed_index=ctx.index)
     ctx.state.put_job(job)
     ctx.job_changed(JobChange.PAUSED if paused else JobChange.RESUMED, job)
-    if large := ctx.state.arrays.get(job.id):
-        if large.spec.queue_timeout_ms and (large.released_at_ms or not large.after):
-            large = replace(large, released_at_ms=ctx.now_ms)
-        ctx.state.arrays[job.id] = replace(large, spec=ctx.intern(replace(large.spec, paused=paused)))
+    if array := ctx.state.arrays.get(job.id):
+        if array.spec.queue_timeout_ms and (array.released_at_ms or not array.after):
+            array = replace(array, released_at_ms=ctx.now_ms)
+        ctx.state.arrays[job.id] = replace(array, spec=ctx.intern(replace(array.spec, paused=paused)))
 
 
 def _select_unfinished(state: State, target: Task | Job) -> tuple[list[Task], Affected]:

@@ -47,9 +47,9 @@ MAX_TRANSIT_MS = 1_800_000
 """Assumed maximum transit time: 30 minutes, twice as long as Linux retransmits unacknowledged TCP data."""
 
 
-def strip_owner(text: str) -> str:
+def strip_owner(scoped_id: str) -> str:
     """Remove the owner prefix from a request id or client name (see ``OWNER_SEPARATOR``)."""
-    return text.split(OWNER_SEPARATOR, 1)[-1]
+    return scoped_id.split(OWNER_SEPARATOR, 1)[-1]
 
 
 def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:

@@ -30,7 +30,7 @@ from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pa
 SKIPPED_IDS = 1_000_000
 """The old cluster may have allocated more ids after the backup. Skip them, so that no id refers to two tasks."""
 
-_KEPT_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
+_PRESERVED_STOP_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
 
 
 def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[str]) -> None:
@@ -70,7 +70,7 @@ def _remove_node(ctx: ApplyContext, node: Node) -> None:
     for task_id in node.task_ids:
         task = state.tasks[task_id]
         attempt = task.attempts[-1]
-        if attempt.stopping not in _KEPT_REASONS:
+        if attempt.stopping not in _PRESERVED_STOP_REASONS:
             # Treat this as a drain. Charging a crash could push the task over its crash limit.
             stopped = replace(attempt, stopping=StopReason.DRAINED)
             state.replace_task(task, replace(task, attempts=(*task.attempts[:-1], stopped)))
@@ -83,12 +83,12 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
     """Redact runtime environments that only finished tasks use: their encryption keys, values and blob records."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
-    needed = {_environment_key(task.spec) for task in tasks if not task.state.terminal}
-    needed |= {_environment_key(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
+    live_keys = {_environment_key(task.spec) for task in tasks if not task.state.terminal}
+    live_keys |= {_environment_key(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
     digests: set[str | None] = set()
 
     def redact(spec: TaskSpec) -> TaskSpec:
-        if not spec.env or _environment_key(spec) in needed:
+        if not spec.env or _environment_key(spec) in live_keys:
             return spec
         files = dict(spec.files)
         digests.add(files.pop(SURROUNDINGS, None))
@@ -98,11 +98,11 @@ def redact_environments(frozen: FrozenState) -> FrozenState:
             spec = replace(spec, surroundings_digest=f"{directory}:{NOT_IN_BACKUP}")
         return replace(spec, env=tuple(sorted(env.items())), files=tuple(files.items()))
 
-    changed = _map_specs(frozen, redact)
+    redacted = _map_specs(frozen, redact)
     blobs = tuple(
         {key: blob for key, blob in chunk.items() if blob.ref.digest not in digests} for chunk in frozen.blobs
     )
-    return dataclasses.replace(changed, blobs=blobs)
+    return dataclasses.replace(redacted, blobs=blobs)
 
 
 def _environment_key(spec: TaskSpec) -> str:

@@ -30,21 +30,21 @@ MEMORY_EVICTION_BUDGET = 10_000
 """Extra evictions allowed per entry while over the size limit. One large task can displace hundreds of small ones."""
 
 
-def enforce_retention(state: State, commands_count: int, created_count: int) -> None:
+def enforce_retention(state: State, command_count: int, created_count: int) -> None:
     """Evict records that exceed a retention limit, within a budget proportional to the entry's size.
 
     Args:
-        commands_count: number of commands in the entry.
+        command_count: number of commands in the entry.
         created_count: number of tasks it created.
     """
-    budget = _BASE_BUDGET + 2 * (commands_count + created_count)
-    _evict_over_count(state, _expire(state, budget))
+    budget = _BASE_BUDGET + 2 * (command_count + created_count)
+    _evict_over_count(state, _evict_expired(state, budget))
     if state.indexes.finished_sizes.size_bytes > state.settings.max_queue_memory_bytes:
         _evict_over_memory(state, budget + MEMORY_EVICTION_BUDGET)
     _expire_requests(state, budget)
 
 
-def _expire(state: State, budget: int) -> int:
+def _evict_expired(state: State, budget: int) -> int:
     """Evict tasks past the age limit, and return the remaining budget."""
     by_job = state.format >= 7  # format 6 ages each task individually
     while budget:
@@ -76,12 +76,12 @@ def _evict_over_count(state: State, budget: int) -> None:
 
 def _evict_over_memory(state: State, budget: int) -> None:
     indexes, sizes = state.indexes, state.indexes.finished_sizes
-    largest = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
-    heapify(largest)
+    heap = [(-size_bytes, owner) for owner, size_bytes in sizes.by_owner.items()]
+    heapify(heap)
     while budget and sizes.size_bytes > state.settings.max_queue_memory_bytes:
-        _, owner = largest[0]
+        _, owner = heap[0]
         evict_task(state, state.tasks[key_task_id(next(iter(indexes.finished_by_owner[owner])))])
-        heapreplace(largest, (-sizes.by_owner.get(owner, 0), owner))
+        heapreplace(heap, (-sizes.by_owner.get(owner, 0), owner))
         budget -= 1
 
 
@@ -92,7 +92,7 @@ def evict_task(state: State, task: Task) -> None:
         job = state.jobs[task.job_id]
         if job.forgotten + 1 + job.uncreated < job.total:
             job = replace(job, forgotten=job.forgotten + 1)
-            state.retain_returned(job, tuple(iter_outputs(task)) if _are_files_needed(state, job) else ())
+            state.pin_outputs(job, tuple(iter_outputs(task)) if _are_files_needed(state, job) else ())
             return
         state.delete_job(job)
     state.requests.evict_retained(task.request_id)

@@ -14,7 +14,7 @@ their dependencies and are marked ``revivable``. ``retry t2`` then does the foll
 
 1. Create t5 from t2's spec (``_create_tasks``).
 2. Record that t5 replaces t2: ``t2.replaced_by`` is t5, ``t5.counts_in`` is j1, and ``j1.retrying`` is 1
-   (``_replace``). Every task in j1 has now succeeded or still can, so j1's dependents can be requeued.
+   (``_replace_task``). Every task in j1 has now succeeded or still can, so j1's dependents can be requeued.
 3. Create t6 to replace t3 (``_requeue``). It depends on j1, and therefore waits for t5.
 4. Create t7 to replace t4. It depends on t6 instead of t3.
 
@@ -52,7 +52,7 @@ from raftd.scheduler.rules.limits import (
 )
 from raftd.scheduler.rules.pause_priority import pause_task, set_paused
 from raftd.scheduler.rules.request_ids import deduplicate, record_request
-from raftd.scheduler.rules.reuse import array_tasks, reuse
+from raftd.scheduler.rules.reuse import array_tasks, reuse_tasks
 from raftd.scheduler.rules.schedules import run_now, validate_run_now
 from raftd.scheduler.rules.task_creation import ResolvedTask, add_array, add_job, add_resolved
 from raftd.scheduler.rules.upstream_files import UpstreamFiles, input_sources, with_sources
@@ -93,13 +93,13 @@ def retry(ctx: ApplyContext, command: Retry) -> Reply:
     """
     if (reply := deduplicate(ctx, command)) is not None:
         return reply
-    plan = _plan(_Request(ctx, command))
+    plan = _plan_retry(_Request(ctx, command))
     return plan if isinstance(plan, Rejection) else plan()
 
 
 def validate_retry(ctx: ApplyContext, command: Retry) -> Rejection | None:
     """Validate a retry without changing the state."""
-    plan = _plan(_Request(ctx, command))
+    plan = _plan_retry(_Request(ctx, command))
     return plan if isinstance(plan, Rejection) else None
 
 
@@ -131,10 +131,10 @@ class _Request:
                 f"retries of a paused job or task are paused, too; to start them: raftctl resume {paused}"
             )
         if self.skipped:
-            (task_id, rejection), *others = self.skipped.items()
-            more = f" and {len(others)} more" if others else ""
+            (task_id, rejection), *rest = self.skipped.items()
+            suffix = f" and {len(rest)} more" if rest else ""
             notes.append(
-                f"left out t{task_id}{more}: {rejection.message}; try: {rejection.try_ or 'submit it again'}"
+                f"left out t{task_id}{suffix}: {rejection.message}; try: {rejection.try_ or 'submit it again'}"
             )
         return "; ".join(notes)
 
@@ -150,7 +150,7 @@ class _Request:
             return spec
         return replace(spec, needs=replace(spec.needs or Needs(), memory_mib=self.command.memory_mib))
 
-    def with_job_rules(self, spec: TaskSpec, jobs: Sequence[Job]) -> TaskSpec:
+    def with_job_policy(self, spec: TaskSpec, jobs: Sequence[Job]) -> TaskSpec:
         """Return a spec with these jobs' concurrency limits, and the priority of the newest job that sets one."""
         if self.ctx.state.format < 7:
             return spec
@@ -162,10 +162,10 @@ class _Request:
                 self.limited_jobs.add(job.id)
         return spec
 
-    def inherit(self, old: Task) -> Task:
+    def inherit_policy(self, task: Task) -> Task:
         """Return a finished task with its jobs' limits and priority applied to its spec."""
-        newest = self.ctx.state.effective_task(old.id) or old
-        return replace(old, spec=self.with_job_rules(old.spec, _parent_jobs(self.ctx.state, newest)))
+        latest = self.ctx.state.effective_task(task.id) or task
+        return replace(task, spec=self.with_job_policy(task.spec, _parent_jobs(self.ctx.state, latest)))
 
     def resolve(self, old: Task) -> ResolvedTask | Rejection:
         """Resolve a finished task's retry, redirecting its dependencies and inputs to their replacements."""
@@ -173,7 +173,7 @@ class _Request:
         deps = [dep for dep in old.after if dep != job_throttle(old.job_id or 0)]
         after, sources = _with_retries(state, deps), input_sources(old.spec.inputs)
         pairs = zip(sources, _with_retries(state, sources), strict=True)
-        replacements = {dep: newest.target for dep, newest in pairs if not dep.job}
+        replacements = {dep: latest.target for dep, latest in pairs if not dep.job}
         if rejection := _validate_environment(old.spec, f"t{old.id}"):
             return rejection
         task = self.ctx.intern(with_sources(self.detach(old.spec), replacements)), old.array_index, old.values
@@ -196,8 +196,8 @@ def _parent_jobs(state: State, task: Task) -> list[Job]:
 def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]:
     """Redirect dependencies on replaced tasks to their latest retries. All others are unchanged."""
     return [
-        replace(dep, target=newest.id)
-        if not dep.job and (newest := state.effective_task(dep.target))
+        replace(dep, target=latest.id)
+        if not dep.job and (latest := state.effective_task(dep.target))
         else dep
         for dep in after
     ]
@@ -206,7 +206,7 @@ def _with_retries(state: State, after: Sequence[Dependency]) -> list[Dependency]
 # --- planning ---------------------------------------------------------------------------------------------------------
 
 
-def _plan(request: _Request) -> _Plan | Rejection:
+def _plan_retry(request: _Request) -> _Plan | Rejection:
     state, command = request.ctx.state, request.command
     if rejection := validate_with(check_needs, Needs(command.memory_mib)):
         return rejection
@@ -229,15 +229,15 @@ def _plan_schedule(request: _Request, task: Task, schedule: Schedule) -> _Plan |
     return lambda: record_request(ctx, command, run_now(ctx, task, schedule, command.request_id), 1)
 
 
-def _plan_task(request: _Request, old: Task) -> _Plan | Rejection:
-    if not old.state.terminal:
+def _plan_task(request: _Request, task: Task) -> _Plan | Rejection:
+    if not task.state.terminal:
         return Rejection(
             "rejected",
-            f"task t{old.id} is {old.state.public_state.name.lower()}: only an ended task can be retried",
-            f"raftctl wait t{old.id}, or raftctl cancel t{old.id}",
+            f"task t{task.id} is {task.state.public_state.name.lower()}: only an ended task can be retried",
+            f"raftctl wait t{task.id}, or raftctl cancel t{task.id}",
             retryable=True,
         )
-    return _plan_from_records(request, [old], None)
+    return _plan_from_records(request, [task], None)
 
 
 def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
@@ -255,22 +255,22 @@ def _plan_array(request: _Request, job: Job) -> _Plan | Rejection:
             f"raftctl {'cancel' if job.paused else 'wait'} j{job.id}, or raftctl retry j{job.id} --failed",
             retryable=True,
         )
-    large = state.arrays.get(job.id)
-    if large is not None and not failed_only:
-        return _plan_from_template(request, large, large.array)
+    template = state.arrays.get(job.id)
+    if template is not None and not failed_only:
+        return _plan_from_template(request, template, template.array)
     selected = _select_tasks(request, job)
     if isinstance(selected, Rejection):
         return selected
-    if failed_only and state.format >= 7 and (large is not None or job.original_id in state.arrays):
+    if failed_only and state.format >= 7 and (template is not None or job.original_id in state.arrays):
         selected = _skip_resubmitted(request, job, selected)
-    reused = list(_failed_reused(request, job)) if large is None or state.format >= 7 else []
+    reused = list(_failed_reused(request, job)) if template is None or state.format >= 7 else []
     has_records = len(selected) <= state.settings.max_array and all(id_ in state.tasks for id_ in selected)
-    if large is not None and selected and not (has_records and state.format >= 7):
+    if template is not None and selected and not (has_records and state.format >= 7):
         for task in reused:
             request.skipped[task.id] = Rejection(
                 "rejected", "it is from an earlier job", f"raftctl retry t{task.id}"
             )
-        return _plan_from_template(request, large, large.array.only(selected.values()))
+        return _plan_from_template(request, template, template.array.only(selected.values()))
     tasks = [state.tasks[task_id] for task_id in selected]
     for task in reused:
         insort(tasks, task, key=lambda task: task.array_index or 0)
@@ -309,9 +309,9 @@ def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> 
     """
     state = request.ctx.state
     retries: dict[int, int] = {}
-    for other in state.jobs.values():
-        if other.original_id == job.original_id:
-            for task_id, index in _viable_tasks(state, other):
+    for sibling in state.jobs.values():
+        if sibling.original_id == job.original_id:
+            for task_id, index in _viable_tasks(state, sibling):
                 retries[index] = max(task_id, retries.get(index, 0))
     for task_id, index in selected.items():
         if retries.get(index, 0) > task_id:
@@ -322,9 +322,9 @@ def _skip_resubmitted(request: _Request, job: Job, selected: dict[int, int]) -> 
 def _viable_tasks(state: State, job: Job) -> Iterator[tuple[int, int]]:
     """Yield the id and index of each array task, or its replacement, that succeeded or still can."""
     for task in state.tasks.summaries(job.task_ids):
-        newest = state.effective_task(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
-        if newest is not None and newest.state not in _UNSUCCESSFUL:
-            yield newest.id, task.array_index or 0
+        latest = state.effective_task(task.id) if job.last_retry_id and task.state in _UNSUCCESSFUL else task
+        if latest is not None and latest.state not in _UNSUCCESSFUL:
+            yield latest.id, task.array_index or 0
     if not job.stopping:
         yield from _uncreated_tasks(state, job).items()
 
@@ -351,20 +351,20 @@ def _failed_reused(request: _Request, job: Job) -> Iterator[Task]:
 def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | None) -> _Plan | Rejection:
     """Plan one retry per task record, each with its own spec and dependencies."""
     state, failed_only = request.ctx.state, request.command.failed_only
-    edge_count = sum([len(old.after) for old in finished])
+    edge_count = sum([len(source.after) for source in finished])
     if rejection := validate_queue(state, len(finished)) or validate_edges(state, edge_count):
         return rejection
     tasks = []
-    for old in [
-        replace(task, spec=request.with_memory(task.spec)) for task in map(request.inherit, finished)
+    for source in [
+        replace(task, spec=request.with_memory(task.spec)) for task in map(request.inherit_policy, finished)
     ]:
-        new = _validate_not_replaced(state, old, failed_only=failed_only) or request.resolve(old)
-        if not isinstance(new, Rejection):
-            tasks.append(new)
-        elif failed_only and (old.after or old.replaced_by):  # the remaining tasks can still be retried
-            request.skipped[old.id] = new
+        result = _validate_not_replaced(state, source, failed_only=failed_only) or request.resolve(source)
+        if not isinstance(result, Rejection):
+            tasks.append(result)
+        elif failed_only and (source.after or source.replaced_by):  # the rest can still be retried
+            request.skipped[source.id] = result
         else:
-            return new
+            return result
     if not tasks:
         return next(iter(request.skipped.values()))
     # Reused tasks come from other submissions, so their limits and files may differ.
@@ -373,21 +373,21 @@ def _plan_from_records(request: _Request, finished: Sequence[Task], job: Job | N
     return _validate_inputs(state, specs, extra_bytes) or partial(_create_tasks, request, tasks, job)
 
 
-def _plan_from_template(request: _Request, large: LargeArray, array: ArraySpec) -> _Plan | Rejection:
+def _plan_from_template(request: _Request, template: LargeArray, array: ArraySpec) -> _Plan | Rejection:
     """Plan a retry of (part of) a large array from its template, which needs no task records."""
     state = request.ctx.state
-    spec = request.with_job_rules(request.with_memory(large.spec), [state.jobs[large.job_id]])
-    after = () if large.released_at_ms else large.after
+    spec = request.with_job_policy(request.with_memory(template.spec), [state.jobs[template.job_id]])
+    after = () if template.released_at_ms else template.after
     resolution = resolve_dependencies(state, _with_retries(state, after))
     if isinstance(resolution, Rejection):
         return replace(resolution, try_="submit it again")
     if resolution.cancel_reason:
-        return _dependency_error(f"j{large.job_id}", resolution)
+        return _dependency_error(f"j{template.job_id}", resolution)
     return (
         validate_queue(state, array.size)
         or _validate_inputs(state, (spec,), array_bytes(array, spec, state.settings))
-        or _validate_environment(spec, f"j{large.job_id}")
-        or partial(_create_array, request, replace(large, spec=spec, array=array, after=resolution.unmet))
+        or _validate_environment(spec, f"j{template.job_id}")
+        or partial(_create_array, request, replace(template, spec=spec, array=array, after=resolution.unmet))
     )
 
 
@@ -399,12 +399,12 @@ def _dependency_error(target: str, resolution: Resolution) -> Rejection:
     )
 
 
-def _validate_not_replaced(state: State, old: Task, *, failed_only: bool) -> Rejection | None:
+def _validate_not_replaced(state: State, task: Task, *, failed_only: bool) -> Rejection | None:
     """Reject an already requeued dependent or, with ``failed_only``, any task with a viable replacement."""
-    newest = state.effective_task(old.id) if old.after or failed_only else None
-    if newest is None or newest.state in _UNSUCCESSFUL or (newest.state.terminal and not failed_only):
+    latest = state.effective_task(task.id) if task.after or failed_only else None
+    if latest is None or latest.state in _UNSUCCESSFUL or (latest.state.terminal and not failed_only):
         return None
-    return _resubmitted_error(old.id, newest.id)
+    return _resubmitted_error(task.id, latest.id)
 
 
 def _resubmitted_error(old_id: int, new_id: int) -> Rejection:
@@ -457,22 +457,22 @@ def _create_tasks(request: _Request, tasks: Sequence[ResolvedTask], job: Job | N
     add_resolved(ctx, request.command.request_id, tasks, job_id)
     if job is not None and job_id is not None and job.id not in state.arrays:
         indexes = {index for (_, index, _), _ in tasks}
-        reuse(state, job_id, [task for task in array_tasks(state, job) if task.index not in indexes])
+        reuse_tasks(state, job_id, [task for task in array_tasks(state, job) if task.index not in indexes])
     dependents = _replace_all(request, job, new_ids)
     _inherit_pause(request, new_ids, job_id)
     return _accept(request, new_ids, job_id, dependents)
 
 
-def _create_array(request: _Request, large: LargeArray) -> Accepted:
+def _create_array(request: _Request, template: LargeArray) -> Accepted:
     ctx, state = request.ctx, request.ctx.state
-    spec = replace(request.detach(large.spec), paused=large.spec.paused)
-    job_id = add_array(ctx, request.command.request_id, spec, large.array, large.after)
+    spec = replace(request.detach(template.spec), paused=template.spec.paused)
+    job_id = add_array(ctx, request.command.request_id, spec, template.array, template.after)
     if spec.paused:
         request.paused.add(f"j{job_id}")
         if state.format >= 7:  # so that resuming the job also resumes its unmaterialized tasks
             set_paused(ctx, SetPaused(True, job_id=job_id))
     new_ids = state.jobs[job_id].task_ids
-    return _accept(request, new_ids, job_id, _replace_all(request, state.jobs[large.job_id], new_ids))
+    return _accept(request, new_ids, job_id, _replace_all(request, state.jobs[template.job_id], new_ids))
 
 
 def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: Sequence[int]) -> Accepted:
@@ -485,8 +485,8 @@ def _accept(request: _Request, new_ids: range, job_id: int | None, dependents: S
         state.put_job(replace(state.jobs[job_id], retry_of=state.jobs[command.job_id].original_id))
     requeued_count = state.next_task_id - new_ids.stop
     accepted = record_request(ctx, command, new_ids.start, len(new_ids), job_id, requeued_count)
-    if (large := state.arrays.get(command.job_id or 0)) and len(new_ids) < large.array.size:
-        note = f"j{large.job_id} is so large that its name now means only the new tasks; for all, use both job ids"
+    if (template := state.arrays.get(command.job_id or 0)) and len(new_ids) < template.array.size:
+        note = f"j{template.job_id} is so large that its name now means only the new tasks; for all, use both job ids"
         return replace(accepted, note=f"{note}; {request.note}".removesuffix("; "))
     return replace(accepted, note=request.note)
 
@@ -499,29 +499,29 @@ def _share_limit(ctx: ApplyContext, job: Job) -> None:
         or f"{stored_strings.MAX_RUNNING_LIMIT_PREFIX}{job.original_id}" not in state.indexes.limits
     ):
         return
-    limited = cache(partial(with_job_limit, job_id=job.original_id, max_running=job.max_running))
+    add_limit = cache(partial(with_job_limit, job_id=job.original_id, max_running=job.max_running))
     for task in map(state.tasks.__getitem__, state.tasks.unfinished(job.task_ids)):
-        if (spec := limited(task.spec)) != task.spec:
+        if (spec := add_limit(task.spec)) != task.spec:
             state.replace_task(task, replace(task, spec=spec, changed_index=ctx.index))
-    if large := state.arrays.get(job.id):
-        state.arrays[job.id] = replace(large, spec=limited(large.spec))
+    if template := state.arrays.get(job.id):
+        state.arrays[job.id] = replace(template, spec=add_limit(template.spec))
 
 
 def _replace_all(request: _Request, job: Job | None, new_ids: range) -> list[int]:
     """Replace each unsuccessful task with the new task of the same index. Return the dependents to requeue."""
     tasks, task_id = request.ctx.state.tasks, request.command.task_id
     old_ids = range(task_id, task_id + 1) if job is None else job.task_ids
-    new = {task.array_index: task.id for task in tasks.summaries(new_ids)}
-    old = {task.id: task.array_index for task in tasks.summaries(old_ids) if task.state in _UNSUCCESSFUL}
-    old |= {task.task_id: task.index for task in (job.reused if job else ())}
+    id_by_index = {task.array_index: task.id for task in tasks.summaries(new_ids)}
+    indexes = {task.id: task.array_index for task in tasks.summaries(old_ids) if task.state in _UNSUCCESSFUL}
+    indexes |= {task.task_id: task.index for task in (job.reused if job else ())}
     dependents = []
-    for old_id, index in old.items():
-        if index in new:
-            dependents += _replace(request, old_id, new[index])
+    for old_id, index in indexes.items():
+        if index in id_by_index:
+            dependents += _replace_task(request, old_id, id_by_index[index])
     return dependents
 
 
-def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
+def _replace_task(request: _Request, old_id: int, new_id: int) -> list[int]:
     """Make a new task replace an old one, unless a viable retry already does. Return the dependents to requeue."""
     state = request.ctx.state
     old = state.effective_task(old_id)
@@ -554,8 +554,8 @@ def _replace(request: _Request, old_id: int, new_id: int) -> list[int]:
 def _inherit_pause(request: _Request, new_ids: range, job_id: int | None) -> None:
     """Propagate a job's pause to retries of its successful tasks, which do not count in that job."""
     state, command = request.ctx.state, request.command
-    old = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
-    if old is not None and old.paused and not all(state.tasks[id_].spec.paused for id_ in new_ids):
+    job = state.jobs.get(command.job_id or state.tasks[command.task_id].job_id or 0)
+    if job is not None and job.paused and not all(state.tasks[id_].spec.paused for id_ in new_ids):
         set_paused(request.ctx, SetPaused(True, None if job_id else new_ids[0], job_id))
         request.paused.add(f"j{job_id}" if job_id else f"t{new_ids[0]}")
 
@@ -571,39 +571,39 @@ def _requeue(request: _Request, task_ids: Sequence[int], owner: str) -> None:
         task_id = heappop(heap)
         if heap and heap[0] == task_id:
             continue
-        old = state.tasks[task_id]
-        if not old.revivable or old.spec.owner != owner:
+        task = state.tasks[task_id]
+        if not task.revivable or task.spec.owner != owner:
             continue
-        edges += len(old.after) + len(old.spec.inputs)
+        edges += len(task.after) + len(task.spec.inputs)
         if edges > MAX_EDGES or ctx.created_count >= MAX_CREATED:
-            target = f"t{old.id}" if old.job_id is None else f"j{old.job_id} --failed"
+            target = f"t{task.id}" if task.job_id is None else f"j{task.job_id} --failed"
             rejection = Rejection(
                 "rejected", "one retry cannot bring back this many tasks", f"raftctl retry {target}"
             )
             request.skipped = dict.fromkeys((task_id, *heap), rejection) | request.skipped
             return
-        new = _resolve_dependent(request, old)
-        if isinstance(new, Rejection):
-            request.skipped[task_id] = new
+        result = _resolve_dependent(request, task)
+        if isinstance(result, Rejection):
+            request.skipped[task_id] = result
             # Redirect the edges anyway, so that the next retry finds this task if the replacement fails too.
-            state.amend_task(old, replace(old, after=merge_duplicates(_with_retries(state, old.after))))
+            state.amend_task(task, replace(task, after=merge_duplicates(_with_retries(state, task.after))))
             continue
         request.skipped.pop(task_id, None)
         # Create no job, so that the job name still resolves to the complete original.
-        add_resolved(ctx, request.command.request_id, (new,), None)
-        for dependent in _replace(request, task_id, state.next_task_id - 1):
+        add_resolved(ctx, request.command.request_id, (result,), None)
+        for dependent in _replace_task(request, task_id, state.next_task_id - 1):
             heappush(heap, dependent)
 
 
-def _resolve_dependent(request: _Request, old: Task) -> ResolvedTask | Rejection:
+def _resolve_dependent(request: _Request, task: Task) -> ResolvedTask | Rejection:
     """Validate and resolve the replacement for a cancelled dependent."""
     state = request.ctx.state
-    job = state.jobs.get(old.job_id or 0)
+    job = state.jobs.get(task.job_id or 0)
     if job is not None and job.stopping:
         return Rejection("rejected", f"its job j{job.id} was stopped", f"raftctl retry j{job.id} --failed")
     if state.format >= 7:
-        old = request.inherit(old)
+        task = request.inherit_policy(task)
     elif job is not None:
-        old = replace(old, spec=with_job_limit(old.spec, job.id, job.max_running))
-    rejection = validate_queue(state, 1) or validate_edges(state, len(old.after))
-    return rejection or _validate_inputs(state, (old.spec,)) or request.resolve(old)
+        task = replace(task, spec=with_job_limit(task.spec, job.id, job.max_running))
+    rejection = validate_queue(state, 1) or validate_edges(state, len(task.after))
+    return rejection or _validate_inputs(state, (task.spec,)) or request.resolve(task)

@@ -48,13 +48,13 @@ def validate_reused(state: State, array: ArraySpec, owner: str) -> Rejection | N
     return None
 
 
-def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
+def reuse_tasks(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
     """Count earlier tasks, or their replacements, as part of a new job."""
     retrying = repaired = cancelled = 0
-    newest = []
+    refs = []
     for ref in reused:
         task = state.effective_task(ref.task_id)
-        newest.append(replace(ref, task_id=task.id) if task else ref)
+        refs.append(replace(ref, task_id=task.id) if task else ref)
         if task is None:
             repaired += ref.index is None
         elif task.state is TaskState.SUCCEEDED:
@@ -65,7 +65,7 @@ def reuse(state: State, job_id: int, reused: Sequence[ReusedTask]) -> None:
             state.amend_task(task, replace(task, counts_in=(*task.counts_in, job_id)))
     job = replace(
         state.jobs[job_id],
-        reused=tuple(newest),
+        reused=tuple(refs),
         retrying=retrying,
         repaired=repaired,
         more_cancelled=cancelled,

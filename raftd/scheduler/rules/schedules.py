@@ -28,7 +28,7 @@ MAX_CLOCK_SKEW_MS = 3 * 3_600_000
 """If a schedule's last date is further ahead of the leader's clock than this, some clock is or was wrong, and the
 schedule is reset to the present. Otherwise, one leader whose clock is a year fast would suspend it for a year."""
 
-_MAX_USED_DATES = 10
+_MAX_FIRE_HISTORY = 10
 
 
 def validate_schedule(state: State, command: Submit) -> Rejection | None:
@@ -46,13 +46,13 @@ def validate_schedule(state: State, command: Submit) -> Rejection | None:
         return None
     if min(schedule.last_date_ms, schedule.next_date_ms, schedule.run_date_ms) < 0:
         return Rejection("invalid_request", "a date of the schedule is before 1970")
-    for is_given, option, alternative in (
+    for conflict, option, alternative in (
         (command.array, "an array", "--cron '30 2 * * *' raftctl run --array 1-9 PROGRAM"),
         (command.after or spec.inputs, "--after or --in TASK", "--cron '30 2 * * *' 'FIRST && SECOND'"),
         (spec.delay_ms, "--delay", "--cron '30 2 * * *' 'sleep 10; PROGRAM'"),
         (spec.client or spec.complete_output, "a client that waits", "--cron '30 2 * * *' PROGRAM"),
     ):
-        if is_given:
+        if conflict:
             return Rejection(
                 "invalid_request", f"--cron cannot be combined with {option}", f"raftctl run -d {alternative}"
             )
@@ -84,28 +84,28 @@ def find_schedule(state: State, spec: TaskSpec) -> tuple[Task, Schedule] | None:
     return next((pair for pair in schedules if pair[0].spec.name == spec.name), None)
 
 
-def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, new: Schedule) -> None:
+def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: Schedule) -> None:
     """Create a schedule. If its owner has one of that name, cancel it and inherit its last run and paused state."""
-    ctx.by = f"{new.submitted_by} on {new.submitted_on}".removesuffix(" on ")
+    ctx.by = f"{schedule.submitted_by} on {schedule.submitted_on}".removesuffix(" on ")
     if existing := find_schedule(ctx.state, spec):
-        task, old = existing
+        task, previous = existing
         # Keep the dates if the timing is unchanged, so that a run that is due now is not skipped.
-        dates = old if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else new
-        new = replace(
-            old,
-            last_date_ms=dates.last_date_ms,
-            next_date_ms=dates.next_date_ms,
-            invitation=new.invitation,
-            submitted_by=new.submitted_by,
-            submitted_on=new.submitted_on,
+        timing = previous if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else schedule
+        schedule = replace(
+            previous,
+            last_date_ms=timing.last_date_ms,
+            next_date_ms=timing.next_date_ms,
+            invitation=schedule.invitation,
+            submitted_by=schedule.submitted_by,
+            submitted_on=schedule.submitted_on,
         )
         spec = replace(spec, paused=task.spec.paused)
     else:  # never trust submitted values for these fields
-        new = replace(new, last_run=None, last_run_state="", last_run_by_hand=False)
-    added = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=new)
+        schedule = replace(schedule, last_run=None, last_run_state="", last_run_by_hand=False)
+    template = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=schedule)
     ctx.state.next_task_id += 1
     if existing:
-        reason = stored_strings.SCHEDULE_REPLACED.format(id=added.id)
+        reason = stored_strings.SCHEDULE_REPLACED.format(id=template.id)
         finish_pending(ctx, existing[0], TaskState.CANCELLED, reason)
 
 
@@ -122,19 +122,18 @@ def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejec
 
 def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
     """Trigger a schedule manually, even if paused, and return the run's id. The schedule's dates are unchanged."""
-    date_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
+    now_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
     return _add_run(
-        ctx, task, replace(schedule, last_run_by_hand=True), request_id, date_ms, "because of a retry"
+        ctx, task, replace(schedule, last_run_by_hand=True), request_id, now_ms, "because of a retry"
     )
 
 
-def _add_run(ctx: ApplyContext, task: Task, new: Schedule, request_id: str, date_ms: int, why: str) -> int:
+def _add_run(ctx: ApplyContext, task: Task, sched: Schedule, request_id: str, at_ms: int, cause: str) -> int:
     run_id = ctx.state.next_task_id
     ctx.state.next_task_id += 1
-    _update(
-        ctx, task, replace(new, last_run=run_id, last_run_state=""), TaskChange.FIRED, f"t{run_id} runs {why}"
-    )
-    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=date_ms, paused=False)
+    sched = replace(sched, last_run=run_id, last_run_state="")
+    _update(ctx, task, sched, TaskChange.FIRED, f"t{run_id} runs {cause}")
+    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=at_ms, paused=False)
     add_task(ctx, spec, request_id, run_id)
     return run_id
 
@@ -157,34 +156,34 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     task = ctx.state.tasks.get(command.task_id)
     if task is None or task.schedule is None or task.state is not TaskState.SCHEDULED:
         return Rejection("rejected", f"t{command.task_id} is not a schedule")
-    old = task.schedule
-    if why := _fire_error(ctx, old, command):
-        return Rejection("rejected", f"t{task.id} does not fire: {why}")
+    prev = task.schedule
+    if error := _validate_fire(ctx, prev, command):
+        return Rejection("rejected", f"t{task.id} does not fire: {error}")
     if command.error:
         finish_pending(ctx, task, TaskState.FAILED, command.error[:MAX_REASON_CHARS])
         return Affected(1, TaskState.FAILED)
-    new = replace(old, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
-    date = format_utc(command.date_ms)
+    sched = replace(prev, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
+    when = format_utc(command.date_ms)
     if command.is_reset:
-        used_ms = tuple(dict.fromkeys((*old.used_dates_ms, old.run_date_ms)))[-_MAX_USED_DATES:]
-        message = f"its last date {format_utc(old.last_date_ms)} is ahead of the leader's clock; it goes on from {date}"
-        _update(ctx, task, replace(new, used_dates_ms=used_ms), TaskChange.RESET, message)
+        history = tuple(dict.fromkeys((*prev.used_dates_ms, prev.run_date_ms)))[-_MAX_FIRE_HISTORY:]
+        msg = f"its last date {format_utc(prev.last_date_ms)} is ahead of the leader's clock; it goes on from {when}"
+        _update(ctx, task, replace(sched, used_dates_ms=history), TaskChange.RESET, msg)
     elif task.spec.paused:
-        _update(ctx, task, new, TaskChange.SKIPPED, f"{date} has no run, because the schedule is paused")
-    elif command.date_ms in old.used_dates_ms:
-        _update(ctx, task, new, TaskChange.SKIPPED, f"{date} has had its run before the schedule was reset")
+        _update(ctx, task, sched, TaskChange.SKIPPED, f"{when} has no run, because the schedule is paused")
+    elif command.date_ms in prev.used_dates_ms:
+        _update(ctx, task, sched, TaskChange.SKIPPED, f"{when} has had its run before the schedule was reset")
     else:
-        why = f"for {date}"
+        msg = f"for {when}"
         if command.merged:
-            why += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
-        new = replace(new, run_date_ms=command.date_ms, last_run_by_hand=False)
+            msg += f"; missed times merged: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
+        sched = replace(sched, run_date_ms=command.date_ms, last_run_by_hand=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
-        request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=date)
-        _add_run(ctx, task, new, request_id, command.date_ms, why)
+        request_id = stored_strings.SCHEDULED_RUN_REQUEST_ID.format(request_id=task.request_id, date=when)
+        _add_run(ctx, task, sched, request_id, command.date_ms, msg)
     return Affected(1, TaskState.SCHEDULED)
 
 
-def _fire_error(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
+def _validate_fire(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
     if command.seen_date_ms != schedule.last_date_ms:
         return "its last date has changed"
     if command.error:

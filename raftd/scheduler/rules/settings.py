@@ -22,14 +22,14 @@ class SettingRange:
     """A setting's inclusive range.
 
     Attributes:
-        only_up: if not empty, why the setting cannot be lowered.
-        only_down: if not empty, why the setting cannot be raised.
+        up_only: if not empty, why the setting cannot be lowered.
+        down_only: if not empty, why the setting cannot be raised.
     """
 
     minimum: int
     maximum: int
-    only_up: str = ""
-    only_down: str = ""
+    up_only: str = ""
+    down_only: str = ""
 
 
 SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
@@ -44,7 +44,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "request_retention_ms": SettingRange(
             60_000,
             30 * _DAY_MS,
-            only_down="the cluster has forgotten older request ids; if such a request is repeated, it would run twice",
+            down_only="the cluster has forgotten older request ids; if such a request is repeated, it would run twice",
         ),
         "tasks_kept": SettingRange(0, 10_000_000),
         "tasks_kept_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
@@ -55,7 +55,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "lease_ms": SettingRange(
             300,
             600_000,
-            only_up="nodes still hold leases of this length; with a lower value, their tasks could run twice",
+            up_only="nodes still hold leases of this length; with a lower value, their tasks could run twice",
         ),
         "ageing_ms": SettingRange(0, 365 * _DAY_MS),
         "placement": SettingRange(min(Placement), max(Placement)),
@@ -75,18 +75,18 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
 def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
     """Change settings atomically. Tasks already admitted are kept, even if they exceed the new limits."""
     state = ctx.state
-    old = state.settings
+    current = state.settings
     values: dict[str, Any] = {}
     for name, value in command.changes:
-        rejection = _validate_setting(old, name, value)
+        rejection = _validate_setting(current, name, value)
         if rejection is None and name in values:
             rejection = Rejection("invalid_request", f"the setting {name} is given twice")
         if rejection is not None:
             return rejection
         values[name] = Placement(value) if name == "placement" else value
-    new = replace(old, **values)
-    if new != old:
-        state.change_settings(new)
+    updated = replace(current, **values)
+    if updated != current:
+        state.change_settings(updated)
         assignments = (f"{name}={value}" for name, value in command.changes)
         ctx.cluster_changed(ClusterChange.SETTINGS, ", ".join(assignments))
     return SettingsUpdated()
@@ -108,8 +108,8 @@ def _validate_setting(settings: Settings, name: str, value: int) -> Rejection | 
             "invalid_request", f"{name} {value} is not within {bounds.minimum} to {bounds.maximum}"
         )
     current: int = getattr(settings, name)
-    if bounds.only_up and value < current:
-        return Rejection("rejected", f"{name} is {current} and can only be raised: {bounds.only_up}")
-    if bounds.only_down and value > current:
-        return Rejection("rejected", f"{name} is {current} and can only be lowered: {bounds.only_down}")
+    if bounds.up_only and value < current:
+        return Rejection("rejected", f"{name} is {current} and can only be raised: {bounds.up_only}")
+    if bounds.down_only and value > current:
+        return Rejection("rejected", f"{name} is {current} and can only be lowered: {bounds.down_only}")
     return None

@@ -202,11 +202,11 @@ class StateMachine:
         ctx = ApplyContext(state, index, header.random_u64)
         replies = ctx.replies
         for command in batch.commands:
-            kind = type(command)
-            if kind not in _ATTEMPT_COMMANDS:
+            cls = type(command)
+            if cls not in _ATTEMPT_COMMANDS:
                 _flush(ctx)
             ctx.by = getattr(command, "by", "")
-            replies.append(_RULES[kind](ctx, command))
+            replies.append(_RULES[cls](ctx, command))
             ctx.by = ""  # do not attribute the side effects in ``_flush`` to the user
         _flush(ctx)
         enforce_retention(state, len(batch.commands), ctx.created_count)

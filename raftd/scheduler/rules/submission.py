@@ -32,9 +32,9 @@ from raftd.scheduler.rules.limits import (
 )
 from raftd.scheduler.rules.request_ids import deduplicate, record_request
 from raftd.scheduler.rules.retries import validate_retry
-from raftd.scheduler.rules.reuse import reuse, validate_reused
+from raftd.scheduler.rules.reuse import reuse_tasks, validate_reused
 from raftd.scheduler.rules.schedules import add_schedule, find_schedule, validate_schedule
-from raftd.scheduler.rules.submit_batching import can_merge, expand_specs, split
+from raftd.scheduler.rules.submit_batching import can_merge, expand_specs, unmerge
 from raftd.scheduler.rules.task_creation import (
     ResolvedTask,
     add_array,
@@ -82,38 +82,38 @@ def _submit_all(ctx: ApplyContext, command: Submit) -> list[Accepted | Rejection
     specs = expand_specs(command)
     resolution = _resolve_submit(ctx, command, specs)
     if command.variants and (not isinstance(resolution, Resolution) or resolution.cancel_reason):
-        return [reply for item in split(command) for reply in _submit_all(ctx, item)]  # some may still fit
+        return [reply for sub in unmerge(command) for reply in _submit_all(ctx, sub)]  # some may still fit
     if isinstance(resolution, Rejection):
         return [resolution]
     if command.array is not None:
         return [_create_array(ctx, command, command.array, resolution)]
     assert isinstance(resolution, Resolution)  # only arrays are resolved pairwise
     replies: list[Accepted | Rejection] = []
-    new: list[tuple[TaskSpec, str]] = []
+    batch: list[tuple[TaskSpec, str]] = []
     for request, spec in zip(command.requests, specs, strict=True):
         result = deduplicate(ctx, request) if command.variants else None
         if result is None:
-            result = record_request(ctx, request, ctx.state.next_task_id + len(new), 1)
-            new.append((ctx.intern(spec), request.request_id))
+            result = record_request(ctx, request, ctx.state.next_task_id + len(batch), 1)
+            batch.append((ctx.intern(spec), request.request_id))
         replies.append(result)
-    for _, similar in groupby(new, lambda item: item[0].payload_ref):
-        _create_tasks(ctx, command, list(similar), resolution)
+    for _, group in groupby(batch, lambda item: item[0].payload_ref):
+        _create_tasks(ctx, command, list(group), resolution)
     return replies
 
 
 def _create_tasks(
-    ctx: ApplyContext, command: Submit, new: Sequence[tuple[TaskSpec, str]], resolution: Resolution
+    ctx: ApplyContext, command: Submit, batch: Sequence[tuple[TaskSpec, str]], resolution: Resolution
 ) -> None:
     """Create one task per (spec, request id) pair. All must reference the same blobs."""
-    state, (spec, request_id) = ctx.state, new[0]
+    state, (spec, request_id) = ctx.state, batch[0]
     _record_payload(state, spec, command.payload_holders)
     if command.schedule is not None:
         add_schedule(ctx, spec, request_id, command.schedule)
         return
     task = add_task(ctx, spec, request_id, state.next_task_id, after=resolution.unmet)
-    if len(new) > 1:
-        add_clones(ctx, task, new[1:])
-    state.next_task_id += len(new)
+    if len(batch) > 1:
+        add_clones(ctx, task, batch[1:])
+    state.next_task_id += len(batch)
     if resolution.cancel_reason:
         finish_pending(ctx, task, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
     ctx.finished += resolution.finished
@@ -131,7 +131,7 @@ def _create_array(
         job_id = add_job(ctx, spec.owner, spec.name, spec.kind, array.max_failures, first_task_id, array.size)
         add_resolved(ctx, command.request_id, resolution, job_id)
     if array.reused:
-        reuse(ctx.state, job_id, array.reused)
+        reuse_tasks(ctx.state, job_id, array.reused)
     return record_request(ctx, command, first_task_id, array.size, job_id)
 
 
@@ -179,10 +179,10 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     count = len(specs) if array is None else array.size
     created = count if array is None else min(count, settings.max_array)
     throttled = 0 if array is None or not array.max_running else max(created - array.max_running, 0)
-    after_count = len(command.after) + len(input_sources(spec.inputs))
-    if after_count or throttled:
-        rejection = validate_fan_in(after_count, settings)
-        rejection = rejection or validate_edges(state, created * after_count + throttled)
+    fan_in = len(command.after) + len(input_sources(spec.inputs))
+    if fan_in or throttled:
+        rejection = validate_fan_in(fan_in, settings)
+        rejection = rejection or validate_edges(state, created * fan_in + throttled)
     rejection = rejection or validate_inputs(spec, settings, count)
     if spec.needs is not None:
         existing = find_schedule(state, spec) if command.replaces else None
@@ -295,8 +295,8 @@ def _validate_graph_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection
         if rejection is None:
             rejection = validate_fan_in(_count_dependencies(task), state.settings)
         if rejection is None and task.after:
-            last = max([edge.position for edge in task.after])
-            if not 0 <= min([edge.position for edge in task.after]) <= last < len(tasks):
+            max_position = max([edge.position for edge in task.after])
+            if not 0 <= min([edge.position for edge in task.after]) <= max_position < len(tasks):
                 rejection = Rejection(
                     "invalid_request",
                     f"it depends on a task that is not in the graph: the positions are 0 to {len(tasks) - 1}",
@@ -334,12 +334,12 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
     )
     state.next_task_id = first_id + count
     # Intern specs and dependency tuples, so that equal ones share memory.
-    added = []
+    records = []
     for offset, (task, resolution) in enumerate(zip(command.tasks, resolutions, strict=True)):
         _record_payload(state, task.spec, command.payload_holders)
         internal = tuple([Dependency(first_id + edge.position, False, edge.condition) for edge in task.after])
         after = merge_duplicates((*resolution.unmet, *internal))
-        added.append(
+        records.append(
             add_task(
                 ctx,
                 ctx.intern(with_task_ids(task.spec, first_id)),
@@ -349,20 +349,20 @@ def _create_graph(ctx: ApplyContext, command: SubmitGraph, resolutions: Sequence
                 after=ctx.intern(after),
             )
         )
-    for new, resolution in zip(added, resolutions, strict=True):
+    for record, resolution in zip(records, resolutions, strict=True):
         if resolution.cancel_reason:
-            finish_pending(ctx, new, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
+            finish_pending(ctx, record, TaskState.CANCELLED, resolution.cancel_reason, revivable=True)
         ctx.finished += resolution.finished
     return record_request(ctx, command, first_id, count, job_id)
 
 
 def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
-    first = cycle.index(min(cycle))
-    rotated = [*cycle[first:], *cycle[:first]]
-    shown = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
-    more = len(rotated) - len(shown)
-    end = f"{more} more, and so on" if more else _task_label(tasks, rotated[0])
-    return f"the graph has a cycle, in which each task depends on the next: {', '.join(shown)}, {end}"
+    start = cycle.index(min(cycle))
+    rotated = [*cycle[start:], *cycle[:start]]
+    labels = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
+    overflow = len(rotated) - len(labels)
+    end = f"{overflow} more, and so on" if overflow else _task_label(tasks, rotated[0])
+    return f"the graph has a cycle, in which each task depends on the next: {', '.join(labels)}, {end}"
 
 
 def _task_label(tasks: Sequence[GraphTask], position: int) -> str:

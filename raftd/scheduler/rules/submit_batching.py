@@ -25,13 +25,13 @@ def can_merge(command: Submit) -> bool:
     return command.array is None and not command.spec.cron and not command.spec.inputs
 
 
-def merge(commands: Iterable[Command]) -> list[Command]:
+def merge_submits(commands: Iterable[Command]) -> list[Command]:
     """Merge runs of similar submissions, preserving order. The input must contain no merged commands."""
     merged: list[Command] = []
     for _, group in groupby(commands, _merge_key):
-        first, *others = group
-        if others:
-            first = replace(first, variants=tuple(map(_to_variant, cast("list[Submit]", others))))
+        first, *rest = group
+        if rest:
+            first = replace(first, variants=tuple(map(_to_variant, cast("list[Submit]", rest))))
         merged.append(first)
     return merged
 
@@ -59,7 +59,7 @@ def expand_specs(command: Submit) -> list[TaskSpec]:
     ]
 
 
-def split(command: Submit) -> list[Submit]:
+def unmerge(command: Submit) -> list[Submit]:
     """Split a merged command into its individual submissions."""
     first = replace(command, variants=())
     return [
@@ -74,5 +74,5 @@ def submission_count(command: Command) -> int:
 
 
 def split_replies(replies: Iterable[Reply]) -> list[Reply]:
-    """Flatten merged replies into one reply per command originally passed to ``merge``."""
+    """Flatten merged replies into one reply per command originally passed to ``merge_submits``."""
     return [item for reply in replies for item in (reply.replies if isinstance(reply, Merged) else (reply,))]

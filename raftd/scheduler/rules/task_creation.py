@@ -112,12 +112,12 @@ def add_job(
     first_task_id: int,
     total: int,
     max_running: int = 0,
-    large: ArraySpec | None = None,
+    large_array: ArraySpec | None = None,
 ) -> int:
     """Create a job with all its tasks counted as pending, and return its id. The caller creates the tasks.
 
     Args:
-        large: the job's array, if it is materialized lazily.
+        large_array: the job's array, if it is materialized lazily.
     """
     state = ctx.state
     job = Job(
@@ -138,9 +138,9 @@ def add_job(
         finished_at_ms=0,
         changed_index=ctx.index,
         max_running=max_running,
-        uncreated=0 if large is None else total - state.settings.max_array,
+        uncreated=0 if large_array is None else total - state.settings.max_array,
         owner=owner,
-        size_bytes=encoded_bytes(name, large),
+        size_bytes=encoded_bytes(name, large_array),
     )
     state.put_job(job)
     state.next_job_id += 1
@@ -164,7 +164,7 @@ def add_array(
     """
     state = ctx.state
     count = min(array.size, state.settings.max_array)
-    large = array if count < array.size else None
+    large_array = array if count < array.size else None
     first_task_id, max_running = state.next_task_id, array.max_running
     job_id = add_job(
         ctx,
@@ -175,20 +175,20 @@ def add_array(
         first_task_id,
         array.size,
         max_running,
-        large,
+        large_array,
     )
     limit = min(max_running or count, count)
-    added: list[Task] = []
+    tasks: list[Task] = []
     for positions, deps in ((range(limit), after), (range(limit, count), (*after, job_throttle(job_id)))):
         if positions:
-            added += _add_range(ctx, request_id, spec, state.jobs[job_id], array, positions, deps)
+            tasks += _add_range(ctx, request_id, spec, state.jobs[job_id], array, positions, deps)
     state.next_task_id = first_task_id + array.size
-    if large is not None:
+    if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
         if cancel_reason:
             stop_job(ctx, state.jobs[job_id], cancel_reason)
     elif cancel_reason:
-        for task in added:
+        for task in tasks:
             finish_pending(ctx, task, TaskState.CANCELLED, cancel_reason, revivable=True)
     return job_id
 
@@ -220,13 +220,13 @@ def _add_range(
 ) -> list[Task]:
     """Create the tasks for a non-empty range of positions in a new array."""
     task_id = job.first_task_id + positions.start
-    index, *others = map(array.index_at, positions)
+    index, *indexes = map(array.index_at, positions)
     first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
     copies = [
         replace(
             first, id=copy_id, array_index=index, values=array.values_at(index) if array.parameters else ()
         )
-        for copy_id, index in enumerate(others, task_id + 1)
+        for copy_id, index in enumerate(indexes, task_id + 1)
     ]
     if copies:
         _add_similar(ctx, copies)
@@ -240,11 +240,11 @@ def materialize_next(ctx: ApplyContext, job: Job) -> Job:
     count = min(job.uncreated, state.settings.max_array - job.unfinished_count)
     if job.stopping or count <= 0:
         return job
-    large = state.arrays[job.id]
+    template = state.arrays[job.id]
     # An evicted dependency must have been satisfied, or the earlier tasks would have been cancelled and the job would
     # be stopping. The exception is one they still wait for: it is being retried, and they will be cancelled.
-    existing = [dep for dep in large.after if dep.target in (state.jobs if dep.job else state.tasks)]
-    if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*large.after} - {*existing}):
+    existing = [dep for dep in template.after if dep.target in (state.jobs if dep.job else state.tasks)]
+    if any(state.indexes.find_dependents(dep.target, dep.job) for dep in {*template.after} - {*existing}):
         return job
     resolution = resolve_dependencies(state, existing)
     assert not isinstance(resolution, Rejection)  # only evicted dependencies would be rejected
@@ -254,18 +254,18 @@ def materialize_next(ctx: ApplyContext, job: Job) -> Job:
     after = ctx.intern((*resolution.unmet, *((job_throttle(job.id),) if job.max_running else ())))
     start = job.total - job.uncreated
     for position in range(start, start + count):
-        index = large.array.index_at(position)
+        index = template.array.index_at(position)
         add_task(
             ctx,
-            large.spec,
-            large.request_id,
+            template.spec,
+            template.request_id,
             job.first_task_id + position,
             job.id,
             index,
             after,
-            large.array.values_at(index),
+            template.array.values_at(index),
             job.submitted_at_ms,
-            large.released_at_ms,
+            template.released_at_ms,
         )
-    state.count_created(job, count)
+    state.mark_materialized(job, count)
     return state.jobs[job.id]

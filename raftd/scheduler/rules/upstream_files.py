@@ -108,7 +108,7 @@ def validate_inputs(
     return None
 
 
-def _can_return_files(spec: TaskSpec) -> bool:
+def _has_outputs(spec: TaskSpec) -> bool:
     """Return whether a task can produce output files.
 
     If it cannot, its consumer is rejected at submission rather than failing hours later.
@@ -120,7 +120,7 @@ def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Reject
     """Check that a task's sources within its graph can produce files. Their positions must already be valid."""
     for text in spec.inputs:
         match = _GRAPH_INPUT.fullmatch(text)
-        if match and not _can_return_files(tasks[int(match[1])].spec):
+        if match and not _has_outputs(tasks[int(match[1])].spec):
             return Rejection(
                 "invalid_request",
                 f"its input {text[:80]!r} will not exist, because task {match[1]} has no outputs",
@@ -131,13 +131,13 @@ def validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Reject
 
 def validate_source(state: State, source: Task | Job) -> Rejection | None:
     """Check that a task or job can serve as an input source."""
-    first = source if isinstance(source, Task) else state.tasks.get(source.first_task_id)
+    sample = source if isinstance(source, Task) else state.tasks.get(source.first_task_id)
     is_graph = isinstance(source, Job) and not source.kind
-    if first is not None and not _can_return_files(first.spec) and not is_graph:
-        name = f"t{source.id}" if isinstance(source, Task) else f"j{source.id}"
+    if sample is not None and not _has_outputs(sample.spec) and not is_graph:
+        label = f"t{source.id}" if isinstance(source, Task) else f"j{source.id}"
         return Rejection(
             "invalid_request",
-            f"{name} returns no files, because it was submitted without --out",
+            f"{label} returns no files, because it was submitted without --out",
             "submit it again with --out NAME, and use the new id",
         )
     if isinstance(source, Task):
@@ -241,13 +241,13 @@ class UpstreamFiles:
         self._state = state
         self._source = source
         self._key = Dependency(source.id, isinstance(source, Job))
-        self._name = stored_strings.reference(source.id, is_job=self._key.job)
+        self._label = stored_strings.reference(source.id, is_job=self._key.job)
         self._compared_count = 0
         self._searched_chars = 0
         self._fan_out = 0
         self._reference_count = 0
         self._bound_specs: dict[tuple[TaskSpec, tuple[str, ...], int], TaskSpec | str] = {}
-        """Memoized results of ``_add``, so that equal tasks share the potentially large bound spec."""
+        """Memoized results of ``_bind_patterns``, so that equal tasks share the potentially large bound spec."""
 
     def bind(self, spec: TaskSpec, index: int | None, values: Sequence[Value]) -> TaskSpec | str:
         """Return a downstream task's spec with the matching files added, or an error message, as when none match.
@@ -263,21 +263,21 @@ class UpstreamFiles:
         key = spec, expanded, MAX_RECEIVED if index is None else MAX_FILES
         if key not in self._bound_specs:
             try:
-                self._bound_specs[key] = self._add(*key)
+                self._bound_specs[key] = self._bind_patterns(*key)
             except _InputError as error:
                 self._bound_specs[key] = str(error)
         if isinstance(bound := self._bound_specs[key], TaskSpec):
             self._reference_count += len(bound.received)
             if self._reference_count > MAX_REFERENCES:
-                return stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_REFERENCES)
+                return stored_strings.FAN_OUT_LIMIT.format(source=self._label, limit=MAX_REFERENCES)
         return bound
 
-    def _add(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
+    def _bind_patterns(self, spec: TaskSpec, patterns: Sequence[str], limit: int) -> TaskSpec:
         if self._fan_out >= MAX_FAN_OUT:
-            raise _InputError(stored_strings.FAN_OUT_LIMIT.format(source=self._name, limit=MAX_FAN_OUT))
+            raise _InputError(stored_strings.FAN_OUT_LIMIT.format(source=self._label, limit=MAX_FAN_OUT))
         received = {(file.task_id, file.name): file for file in spec.received}
         for pattern in patterns:
-            received.update({(file.task_id, file.name): file for file in self._find(pattern)})
+            received.update({(file.task_id, file.name): file for file in self._find_files(pattern)})
         if len(received) > limit:
             raise _InputError(stored_strings.TOO_MANY_INPUTS.format(count=len(received), limit=limit))
         if encoded_bytes(*received.values()) > MAX_RECEIVED_BYTES:
@@ -308,11 +308,11 @@ class UpstreamFiles:
                 repaired += 1
                 yield from iter_outputs(retry)
         for ref in self._source.reused:
-            if (earlier := self._state.effective_task(ref.task_id)) is not None:
+            if (reused_task := self._state.effective_task(ref.task_id)) is not None:
                 repaired += 1
-                yield from iter_outputs(replace(earlier, array_index=ref.index))
+                yield from iter_outputs(replace(reused_task, array_index=ref.index))
         if repaired < self._source.repaired:
-            raise _InputError(stored_strings.SOURCE_EVICTED.format(source=self._name))
+            raise _InputError(stored_strings.SOURCE_EVICTED.format(source=self._label))
 
     @cached_property
     def _by_name(self) -> dict[str, list[ReceivedFile]]:
@@ -325,14 +325,14 @@ class UpstreamFiles:
     @cached_property
     def _by_index(self) -> dict[str, list[ReceivedFile]]:
         """An array's files by index-qualified name, such as ``7/out.csv``."""
-        named = [
+        qualified = [
             replace(file, name=_in_directory(str(file.array_index), file.name))
             for file in self._files
             if file.array_index is not None
         ]
-        return {file.name.removesuffix("/"): [file] for file in named}
+        return {file.name.removesuffix("/"): [file] for file in qualified}
 
-    def _find(self, pattern: str) -> list[ReceivedFile]:
+    def _find_files(self, pattern: str) -> list[ReceivedFile]:
         """Return the files that match a pattern.
 
         Raises:
@@ -340,11 +340,11 @@ class UpstreamFiles:
         """
         if len(self._files) > MAX_SOURCE_FILES:
             raise _InputError(
-                stored_strings.SOURCE_TOO_LARGE.format(source=self._name, limit=MAX_SOURCE_FILES)
+                stored_strings.SOURCE_TOO_LARGE.format(source=self._label, limit=MAX_SOURCE_FILES)
             )
         self._searched_chars += len(pattern)
         if len(pattern) > MAX_PATTERN_CHARS or self._searched_chars > MAX_SEARCHED_CHARS:
-            raise _InputError(stored_strings.PATTERNS_TOO_LONG.format(source=self._name))
+            raise _InputError(stored_strings.PATTERNS_TOO_LONG.format(source=self._label))
         pattern = pattern.removesuffix("/")
         matches = self._glob(self._by_name, pattern) or self._glob(self._by_index, pattern)
         if not matches:
@@ -357,7 +357,7 @@ class UpstreamFiles:
                 matches = matches or [file for file in directories if file.name.endswith("/")]
         if not matches:
             names = sorted({file.name for file in self._files})
-            raise _InputError(stored_strings.no_matching_file(self._name, pattern, names))
+            raise _InputError(stored_strings.no_matching_file(self._label, pattern, names))
         return matches
 
     def _glob(self, files: Mapping[str, list[ReceivedFile]], pattern: str) -> list[ReceivedFile]:
@@ -370,5 +370,5 @@ class UpstreamFiles:
             raise _InputError(stored_strings.PATTERN_RANGE_TOO_WIDE.format(pattern=pattern))
         self._compared_count += len(files)
         if self._compared_count > MAX_COMPARISONS:
-            raise _InputError(stored_strings.TOO_MANY_COMPARISONS.format(source=self._name))
+            raise _InputError(stored_strings.TOO_MANY_COMPARISONS.format(source=self._label))
         return [file for name in files if fnmatchcase(name, pattern) for file in files[name]]

@@ -352,15 +352,15 @@ class LeaseTable:
         """Extend all leases by the duration of an event loop stall, during which heartbeats may have gone unread."""
         self._stalls_ms += max(0, stall_ms)
 
-    def revoke(self, node: NodeKey, kept: Collection[FencingToken] = ()) -> None:
+    def revoke(self, node: NodeKey, survivors: Collection[FencingToken] = ()) -> None:
         """Stop renewing an incarnation's lease, because the leader has proposed ``NodeLost``.
 
         Args:
-            kept: attempts that keep running on their own leases.
+            survivors: attempts that keep running on their own leases.
         """
         self._revoked.add(node)
         leases = self._attempts.get(node, {})
-        self._attempts[node] = {token: leases[token] for token in kept}
+        self._attempts[node] = {token: leases[token] for token in survivors}
 
     def mark_unreachable(self, node: NodeKey) -> None:
         """Set a node's deadline to the earliest expiry among its attempt leases.
@@ -402,11 +402,11 @@ class LeaseTable:
         if now_ms <= self._earliest_ms:
             return ()
         cutoff_ms = now_ms - self._stalls_ms
-        late = tuple(sorted(node for node, relative_ms in self._deadlines.items() if relative_ms < cutoff_ms))
+        keys = tuple(sorted(node for node, relative_ms in self._deadlines.items() if relative_ms < cutoff_ms))
         self._earliest_ms = self._stalls_ms + min(
             self._deadlines.values(), default=now_ms + self._policy.leader_lease_ms
         )
-        return late
+        return keys
 
     def _extend(self, node: NodeKey, from_ms: int) -> None:
         relative_ms = from_ms + self._policy.leader_lease_ms - self._stalls_ms

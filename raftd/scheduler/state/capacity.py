@@ -46,7 +46,7 @@ class FreeCapacity:
         """Free milli-GPUs, summed over all GPUs."""
         return sum([max(free, 0) for free in self.gpus.values()])
 
-    def pick(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
+    def try_fit(self, needs: Needs, position: int = 0) -> tuple[str, ...] | None:
         """Return ``best_gpus`` for a request, or None if there is not enough free memory or GPU capacity."""
         if needs.memory_mib > max(self.memory_mib, 0):
             return None
@@ -65,9 +65,9 @@ class FreeCapacity:
                 the same GPUs again and can reuse its warm interpreter.
         """
         share, names = _per_gpu_share(needs), list(self.gpus)
-        first = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
+        start = position * needs.milli_gpus // WHOLE_GPU % max(len(names), 1)
         order = sorted(
-            names[first:] + names[:first],
+            names[start:] + names[:start],
             key=lambda name: (self.gpus[name] < share, abs(self.gpus[name] - share)),
         )
         return tuple(order[: _gpu_count(needs)])
@@ -76,7 +76,7 @@ class FreeCapacity:
         """Return how many of the requested milli-GPUs are available on ``gpus``."""
         return sum([min(max(self.gpus[name], 0), _per_gpu_share(needs)) for name in gpus])
 
-    def take(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
+    def allocate(self, needs: Needs, gpus: Iterable[str] | None = None) -> None:
         """Allocate a request on ``gpus``, which default to ``best_gpus``."""
         self.memory_mib -= needs.memory_mib
         for name in self.best_gpus(needs) if gpus is None else gpus:
@@ -98,7 +98,7 @@ def free_capacity(state: State, node: Node, task_ids: Iterable[int | None] | Non
     capacity = FreeCapacity(node)
     for task_id in dict.fromkeys(node.executing if task_ids is None else task_ids):
         if task_id is not None and (task := state.tasks[task_id]).spec.needs is not None:
-            capacity.take(task.spec.needs, task.attempts[-1].gpus)
+            capacity.allocate(task.spec.needs, task.attempts[-1].gpus)
     return capacity
 
 
@@ -135,14 +135,14 @@ def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bo
     Falls back to all nodes if none is suitable.
     """
     suitable: dict[str, list[str]] = {}
-    others: dict[str, list[str]] = {}
+    fallback: dict[str, list[str]] = {}
     for node in state.nodes.values():
-        (suitable if is_suitable(node) else others).setdefault(python_version(node) or version, []).append(
+        (suitable if is_suitable(node) else fallback).setdefault(python_version(node) or version, []).append(
             node.name
         )
         if version in suitable:
             return ""
-    versions = suitable or others
+    versions = suitable or fallback
     if version in versions:
         return ""
     return " and ".join(
@@ -161,8 +161,8 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
     if node.health is not Health.UP:
         yield f"it is {node.health_status}"
     elif task_class.time_ms and 0 < node.ends_at_ms < now_ms + task_class.time_ms:
-        left, needed = format_duration(node.ends_at_ms - now_ms), format_duration(task_class.time_ms)
-        yield f"its time limit ends in {left}, and --run-timeout and --grace need {needed}"
+        remaining, needed = format_duration(node.ends_at_ms - now_ms), format_duration(task_class.time_ms)
+        yield f"its time limit ends in {remaining}, and --run-timeout and --grace need {needed}"
     if node.eligibility is not Eligibility.READY:
         yield f"it is {node.eligibility.name.lower()}"
     if task_class.kind not in node.kinds:

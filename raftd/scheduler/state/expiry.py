@@ -157,10 +157,10 @@ class ExpiryIndex:
     def _dequeue(self, group: int, end_ms: int) -> None:
         self.queue.remove(self._postponed.pop(group, task_key(end_ms, group)))
 
-    def _count_pin(self, job_id: int, group: int, by: Literal[1, -1]) -> None:
+    def _count_pin(self, job_id: int, group: int, delta: Literal[1, -1]) -> None:
         pins = self._pins.pop(job_id, None) or Counter()
         job_ids = self._pinned_by.pop(group, set())
-        pins[group] += by
+        pins[group] += delta
         if pins[group]:
             job_ids.add(job_id)
         else:

@@ -97,9 +97,9 @@ def queue_key(task: Task, ageing_ms: int) -> int:
     return task_key(order, task.id)
 
 
-def dependency_key(target: int, job: bool, dependent: int) -> int:
+def dependency_key(target: int, is_job: bool, dependent: int) -> int:
     """Return the ``Indexes.dependents`` key for an edge from ``dependent`` to the task or job ``target``."""
-    return task_key(target << 1 | job, dependent)
+    return task_key(target << 1 | is_job, dependent)
 
 
 def key_task_id(key: int) -> int:
@@ -361,24 +361,24 @@ class Indexes:
             for dep in task.after:
                 self.revivable.remove(dependency_key(dep.target, dep.job, task.id))
 
-    def count_job(self, job: Job, by: Literal[1, -1]) -> None:
+    def account_job(self, job: Job, delta: Literal[1, -1]) -> None:
         """Add or subtract a job's size."""
         if job.finished_at_ms:
-            self.finished_sizes.add(job.owner, by * job.size_bytes)
+            self.finished_sizes.add(job.owner, delta * job.size_bytes)
         else:
-            self.inputs.memory_bytes += by * job.size_bytes
+            self.inputs.memory_bytes += delta * job.size_bytes
 
-    def _count_occupied(self, spec: TaskSpec, by: Literal[1, -1]) -> None:
-        slots, milli_gpus = self.occupied.pop(spec.owner, (0, 0))
-        if slots := slots + by * spec.slots:
-            self.occupied[spec.owner] = slots, milli_gpus + (by * spec.needs.milli_gpus if spec.needs else 0)
+    def _count_occupied(self, spec: TaskSpec, sign: Literal[1, -1]) -> None:
+        slots, mgpus = self.occupied.pop(spec.owner, (0, 0))
+        if slots := slots + sign * spec.slots:
+            self.occupied[spec.owner] = slots, mgpus + (sign * spec.needs.milli_gpus if spec.needs else 0)
 
-    def _count_limits(self, task: Task, needs: Needs, by: int) -> None:
+    def _count_limits(self, task: Task, needs: Needs, delta: int) -> None:
         counts = self.limits_by_owner.pop(task.spec.owner, {})
         for name, maximum in needs.limits:
             limit = self.limits.setdefault(name, Limit(maximum, OrderedKeys()))
-            if by > 0:
-                limit.task_ids.add(task.id, by)
+            if delta > 0:
+                limit.task_ids.add(task.id, delta)
                 limit.maximum = maximum  # changes when a schedule replaces the limit's only task
             else:
                 limit.task_ids.remove(task.id)
@@ -386,7 +386,7 @@ class Indexes:
                 limit.running ^= {task.id}
             if not limit.task_ids:
                 del self.limits[name]
-            if count := counts.pop(name, 0) + by:
+            if count := counts.pop(name, 0) + delta:
                 counts[name] = count
         if counts:
             self.limits_by_owner[task.spec.owner] = counts
@@ -397,7 +397,7 @@ class Indexes:
         if not self.blobs_by_holders[holders]:
             del self.blobs_by_holders[holders]
 
-    def use_blob(self, key: int, count: int = 1) -> None:
+    def retain_blob(self, key: int, count: int = 1) -> None:
         """Increment a blob's reference count."""
         self.blob_refcounts[key] = self.blob_refcounts.get(key, 0) + count
 
@@ -409,9 +409,9 @@ class Indexes:
         else:
             del self.blob_refcounts[key]
 
-    def find_dependents(self, target: int, job: bool, *, revivable: bool = False) -> list[int]:
+    def find_dependents(self, target: int, is_job: bool, *, revivable: bool = False) -> list[int]:
         """Return the sorted ids of a task's or job's pending dependents, or of its ``revivable`` ones."""
-        low, high = dependency_key(target, job, 0), dependency_key(target, job, _ID_MASK)
+        low, high = dependency_key(target, is_job, 0), dependency_key(target, is_job, _ID_MASK)
         keys = self.revivable if revivable else self.dependents
         return [key_task_id(key) for key in keys.between(low, high)]
 
@@ -424,18 +424,18 @@ class Indexes:
         first = dependency_key(job.id, True, job.task_ids.stop)
         return bool(self.dependents.between(first, dependency_key(job.id, True, _ID_MASK), 1))
 
-    def remove_dependency(self, task: Task, target: int, job: bool) -> None:
+    def remove_dependency(self, task: Task, target: int, is_job: bool) -> None:
         """Unindex a task's dependency on ``target``. ``task`` is the updated record, without that dependency."""
-        self.dependents.remove(dependency_key(target, job, task.id))
+        self.dependents.remove(dependency_key(target, is_job, task.id))
         if not task.after:
             self._add_ready(task)
 
-    def due(self, now_ms: int) -> int | None:
+    def peek_due(self, now_ms: int) -> int | None:
         """Return the id of a delayed task that is due, or None."""
         key = self.delayed.first
         return None if key is None or key_order(key) > now_ms else key_task_id(key)
 
-    def release(self, task: Task) -> None:
+    def enqueue_due(self, task: Task) -> None:
         """Move a due task from ``delayed`` to the queue."""
         self.delayed.remove(task_key(task.not_before_ms, task.id))
         self._enqueue(task)

@@ -60,7 +60,7 @@ class NodeSlots:
         self.changed = True
         self.waiting = tuple(task_ids)
 
-    def run(self, slots: Sequence[int], task_id: int) -> None:
+    def occupy(self, slots: Sequence[int], task_id: int) -> None:
         """Assign a task to ``slots``, which must be free."""
         self.changed = True
         for slot in slots:
@@ -80,12 +80,12 @@ class NodeSlots:
         else:
             self.reserved[slots[0]].remove(task_id)
 
-    def retain_only(self, kept: Collection[int], now_ms: int) -> None:
-        """Remove all tasks except the running tasks in ``kept``, freeing their slots as of ``now_ms``."""
+    def retain_only(self, task_ids: Collection[int], now_ms: int) -> None:
+        """Remove all tasks except the running tasks in ``task_ids``, freeing their slots as of ``now_ms``."""
         self.changed = True
         for slot, task_id in enumerate(self.executing):
             self.reserved[slot].clear()
-            if task_id not in kept:
+            if task_id not in task_ids:
                 self.executing[slot] = None
                 self.ended_at_ms[slot] = now_ms
 

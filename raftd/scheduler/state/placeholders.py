@@ -56,14 +56,14 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
     """
     if index is None or "{" not in text:
         return text
-    texts = {"": str(index)} | {value.name: value.text for value in values}
-    known = placeholders(tuple([value.name for value in values]))
+    bindings = {"": str(index)} | {value.name: value.text for value in values}
+    table = placeholders(tuple([value.name for value in values]))
 
     def substitute(match: re.Match[str]) -> str:
-        name, mod = known[match[0]]
-        return MODIFIERS[mod](texts[name])
+        name, mod = table[match[0]]
+        return MODIFIERS[mod](bindings[name])
 
-    return placeholder_regex(tuple(known)).sub(substitute, text)
+    return placeholder_regex(tuple(table)).sub(substitute, text)
 
 
 def has_placeholder(text: str, array: ArraySpec) -> bool:
@@ -113,9 +113,9 @@ def task_title(task: Task) -> str:
     """
     spec = task.spec
     parts = _title_parts(spec)
-    filled = fill_all(parts, task)
-    title = " ".join(filled)
-    if task.array_index is not None and filled == parts:
+    expanded = fill_all(parts, task)
+    title = " ".join(expanded)
+    if task.array_index is not None and expanded == parts:
         if task.values:
             title += f" {format_values(task.values)}"
         else:

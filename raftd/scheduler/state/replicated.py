@@ -226,8 +226,8 @@ class State:
         if time_ms <= self.cluster_time_ms:
             return
         indexes = self.indexes
-        while (task_id := indexes.due(time_ms)) is not None:
-            indexes.release(self.tasks[task_id])
+        while (task_id := indexes.peek_due(time_ms)) is not None:
+            indexes.enqueue_due(self.tasks[task_id])
         self.cluster_time_ms = indexes.now_ms = time_ms
 
     def add_clock_reading(self, time_ms: int, date_ms: int) -> None:
@@ -239,7 +239,7 @@ class State:
         self.tasks.put(task.id, task)
         self.indexes.add_task(task)
         for key in referenced_blobs(task):
-            self.indexes.use_blob(key)
+            self.indexes.retain_blob(key)
         if task.state.terminal:
             self.expiry.add_task(task)
         else:
@@ -257,7 +257,7 @@ class State:
         self.tasks.add_pending(tasks, packed, self.indexes.count(TaskState.PENDING))
         self.indexes.add_task(tasks[0], len(tasks))
         for key in referenced_blobs(tasks[0]):
-            self.indexes.use_blob(key, len(tasks))
+            self.indexes.retain_blob(key, len(tasks))
         self.indexes.inputs.add_similar(tasks)
 
     def replace_task(self, old: Task, new: Task) -> None:
@@ -275,11 +275,11 @@ class State:
         # call and program, since their runtime environments are blobs. Here and above, `is` only saves time: recounting
         # an equal spec is a no-op.
         if new.state.terminal or new.spec is not old.spec or new.stored != old.stored:
-            before, after = referenced_blobs(old), referenced_blobs(new)
-            if before != after:
-                for key in after:
-                    self.indexes.use_blob(key)
-                self._release_blobs(before)
+            old_keys, new_keys = referenced_blobs(old), referenced_blobs(new)
+            if old_keys != new_keys:
+                for key in new_keys:
+                    self.indexes.retain_blob(key)
+                self._release_blobs(old_keys)
 
     def amend_task(self, old: Task, new: Task) -> None:
         """Replace a task record without changing its state, its blobs or, if it is unfinished, its spec."""
@@ -301,20 +301,20 @@ class State:
         Reused tasks belong to an earlier job, and are excluded by their lower ids.
         """
         indexes = self.indexes
-        others = [] if standalone_only else tasks_for_job(indexes.counted_in_jobs, job.id, job.first_task_id)
-        return others + tasks_for_job(indexes.counted_standalone, job.id, job.first_task_id)
+        ids = [] if standalone_only else tasks_for_job(indexes.counted_in_jobs, job.id, job.first_task_id)
+        return ids + tasks_for_job(indexes.counted_standalone, job.id, job.first_task_id)
 
-    def remove_dependency(self, new: Task, target: int, job: bool) -> None:
-        """Replace a pending task with ``new``, which no longer depends on the task or job ``target``."""
-        self.tasks.put(new.id, new)
-        self.indexes.remove_dependency(new, target, job)
+    def remove_dependency(self, task: Task, target: int, is_job: bool) -> None:
+        """Replace a pending task with ``task``, which no longer depends on the task or job ``target``."""
+        self.tasks.put(task.id, task)
+        self.indexes.remove_dependency(task, target, is_job)
 
-    def add_stored(self, task: Task, digest: str) -> None:
+    def pin_blob(self, task: Task, digest: str) -> None:
         """Pin a blob until the task's current attempt finishes. Idempotent."""
         if digest not in task.stored:
             # ``replace_task`` would recount all of the task's blobs, and an attempt can store thousands.
             self.tasks.put(task.id, replace(task, stored=(*task.stored, digest)))
-            self.indexes.use_blob(blob_key(digest))
+            self.indexes.retain_blob(blob_key(digest))
 
     def delete_task(self, task: Task) -> None:
         """Delete a finished task."""
@@ -328,8 +328,8 @@ class State:
         old = self.jobs.get(job.id)
         if old is None or old.finished_at_ms != job.finished_at_ms or old.size_bytes != job.size_bytes:
             if old is not None:
-                self.indexes.count_job(old, -1)
-            self.indexes.count_job(job, +1)
+                self.indexes.account_job(old, -1)
+            self.indexes.account_job(job, +1)
         self.jobs.put(job.id, job)
         self.expiry.put_job(old, job)
         was_unfinished = old is not None and old.is_unfinished
@@ -343,7 +343,7 @@ class State:
         self._release_blobs(self._template_blobs(job))
         self.arrays.pop(job.id, None)
         self._release_blobs([blob_key(file.digest) for file in job.returned])
-        self.indexes.count_job(job, -1)
+        self.indexes.account_job(job, -1)
         self.expiry.remove_job(job)
         self.jobs.remove(job.id)
         if job.is_unfinished:
@@ -353,9 +353,9 @@ class State:
         """Insert a large array. Its job must already exist."""
         self.arrays[array.job_id] = array
         for key in self._template_blobs(self.jobs[array.job_id]):
-            self.indexes.use_blob(key)
+            self.indexes.retain_blob(key)
 
-    def count_created(self, job: Job, count: int) -> None:
+    def mark_materialized(self, job: Job, count: int) -> None:
         """Record that ``count`` more tasks of a large array have been materialized."""
         self.put_job(replace(job, uncreated=job.uncreated - count))
         if count == job.uncreated:
@@ -367,14 +367,14 @@ class State:
         ref = self.arrays[job.id].spec.payload_ref if job.uncreated else None
         return [] if ref is None else [blob_key(ref.digest)]
 
-    def retain_returned(self, job: Job, files: Sequence[ReceivedFile]) -> None:
+    def pin_outputs(self, job: Job, files: Sequence[ReceivedFile]) -> None:
         """Pin an evicted task's output files on behalf of its unfinished job."""
         for file in files:
-            self.indexes.use_blob(blob_key(file.digest))
+            self.indexes.retain_blob(blob_key(file.digest))
         size_bytes = job.size_bytes + encoded_bytes(*files)
         self.put_job(replace(job, returned=(*job.returned, *files), size_bytes=size_bytes))
 
-    def release_returned(self, job: Job) -> None:
+    def unpin_outputs(self, job: Job) -> None:
         """Unpin the files in ``Job.returned``."""
         self.put_job(replace(job, returned=(), size_bytes=job.size_bytes - encoded_bytes(*job.returned)))
         self._release_blobs([blob_key(file.digest) for file in job.returned])
@@ -444,7 +444,7 @@ class State:
         old = self.blob_names.get(record.name)
         self.blob_names[record.name] = record
         if not record.removed:
-            self.indexes.use_blob(blob_key(record.digest))
+            self.indexes.retain_blob(blob_key(record.digest))
         if old is not None and not old.removed:
             self._release_blobs([blob_key(old.digest)])
 
@@ -521,7 +521,7 @@ class State:
             for job in jobs.values():
                 state.put_job(job)
                 for file in job.returned:
-                    state.indexes.use_blob(blob_key(file.digest))
+                    state.indexes.retain_blob(blob_key(file.digest))
         for tasks, packed in similar_runs(chain.from_iterable(chunk.values() for chunk in frozen.tasks)):
             if len(tasks) > 1:
                 state.add_similar(tasks, packed)
@@ -657,14 +657,14 @@ class ApplyContext:
 
         A job finishes when it has no pending or running tasks left.
         """
-        changed, self._job_deltas = self._job_deltas, {}
+        buffer, self._job_deltas = self._job_deltas, {}
         jobs = []
-        for job_id, deltas in changed.items():
+        for job_id, deltas in buffer.items():
             if not any(deltas):
                 continue
             job = self.state.jobs[job_id]
-            before = (job.pending, job.running, job.succeeded, job.failed, job.cancelled)
-            pending, running, succeeded, failed, cancelled = map(add, before, deltas)
+            counts = (job.pending, job.running, job.succeeded, job.failed, job.cancelled)
+            pending, running, succeeded, failed, cancelled = map(add, counts, deltas)
             finished = not pending and not running
             job = replace(
                 job,

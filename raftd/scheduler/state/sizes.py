@@ -35,12 +35,12 @@ class _SharedSpecs(dict[tuple[int | None, TaskSpec], int]):
     An array can have several specs, for example after one of its tasks is reprioritized.
     """
 
-    def count(self, job_id: int | None, spec: TaskSpec, by: int) -> bool:
+    def count(self, job_id: int | None, spec: TaskSpec, delta: int) -> bool:
         """Adjust a reference count. Return whether it changed from or to zero."""
-        before = self.pop((job_id, spec), 0)
-        if before + by:
-            self[job_id, spec] = before + by
-        return not before or not before + by
+        refs = self.pop((job_id, spec), 0)
+        if refs + delta:
+            self[job_id, spec] = refs + delta
+        return not refs or not refs + delta
 
 
 class InputSizes:
@@ -52,20 +52,20 @@ class InputSizes:
         digests: reference counts for input blobs.
     """
 
-    __slots__ = ("_shared", "blob_bytes", "digests", "memory_bytes")
+    __slots__ = ("_refs", "blob_bytes", "digests", "memory_bytes")
 
     def __init__(self) -> None:
         self.memory_bytes = self.blob_bytes = 0
         self.digests: dict[str, int] = {}
-        self._shared = _SharedSpecs()
+        self._refs = _SharedSpecs()
 
-    def count(self, task: Task, by: Literal[1, -1]) -> None:
+    def count(self, task: Task, sign: Literal[1, -1]) -> None:
         """Add a new task's inputs, or subtract a finished task's."""
         if task.values:
-            self.memory_bytes += by * encoded_bytes(task.values)
-        self._count_digests(task.spec, by)
-        if task.job_id is None or task.array_index is None or self._shared.count(task.job_id, task.spec, by):
-            self._count_specs((task.spec,), by)
+            self.memory_bytes += sign * encoded_bytes(task.values)
+        self._count_digests(task.spec, sign)
+        if task.job_id is None or task.array_index is None or self._refs.count(task.job_id, task.spec, sign):
+            self._count_specs((task.spec,), sign)
 
     def add_similar(self, tasks: Sequence[Task]) -> None:
         """Add inputs in bulk, for ``State.add_similar``."""
@@ -73,19 +73,19 @@ class InputSizes:
         self.memory_bytes += encoded_bytes(*[task.values for task in tasks if task.values])
         self._count_digests(first.spec, len(tasks))
         if first.job_id is not None and first.array_index is not None:
-            specs = [spec for spec, n in Counter(specs).items() if self._shared.count(first.job_id, spec, n)]
+            specs = [spec for spec, n in Counter(specs).items() if self._refs.count(first.job_id, spec, n)]
         self._count_specs(specs, +1)
 
-    def _count_specs(self, specs: Sequence[TaskSpec], by: Literal[1, -1]) -> None:
+    def _count_specs(self, specs: Sequence[TaskSpec], sign: Literal[1, -1]) -> None:
         memory_bytes, blob_bytes = input_sizes(specs)
-        self.memory_bytes += by * memory_bytes
-        self.blob_bytes += by * blob_bytes
+        self.memory_bytes += sign * memory_bytes
+        self.blob_bytes += sign * blob_bytes
 
-    def _count_digests(self, spec: TaskSpec, by: int) -> None:
+    def _count_digests(self, spec: TaskSpec, delta: int) -> None:
         if spec.files or spec.received or spec.payload_ref:
             digests = [digest for _, digest in spec.files] + [file.digest for file in spec.received]
             for digest in digests if spec.payload_ref is None else [*digests, spec.payload_ref.digest]:
-                if count := self.digests.pop(digest, 0) + by:
+                if count := self.digests.pop(digest, 0) + delta:
                     self.digests[digest] = count
 
 
@@ -121,22 +121,22 @@ class FinishedSizes:
         by_owner: ``size_bytes`` broken down by owner.
     """
 
-    __slots__ = ("_shared", "by_owner", "size_bytes")
+    __slots__ = ("_refs", "by_owner", "size_bytes")
 
     def __init__(self) -> None:
         self.size_bytes = 0
         self.by_owner: dict[str, int] = {}
-        self._shared = _SharedSpecs()
+        self._refs = _SharedSpecs()
 
-    def count(self, task: Task, by: Literal[1, -1]) -> None:
+    def count(self, task: Task, sign: Literal[1, -1]) -> None:
         """Add or subtract a finished task."""
         if task.job_id is None or task.array_index is None:
             size_bytes = encoded_bytes(task) + _overhead_bytes(task.spec)
         else:
             size_bytes = encoded_bytes(_without_spec(task))
-            if self._shared.count(task.job_id, task.spec, by):
+            if self._refs.count(task.job_id, task.spec, sign):
                 size_bytes += encoded_bytes(task.spec) + _overhead_bytes(task.spec)
-        self.add(task.spec.owner, by * size_bytes)
+        self.add(task.spec.owner, sign * size_bytes)
 
     def add(self, owner: str, size_bytes: int) -> None:
         """Charge bytes to an owner, or credit them if ``size_bytes`` is negative."""

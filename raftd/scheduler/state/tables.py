@@ -37,12 +37,12 @@ class Table(Generic[R]):
             Inserting in ascending order is fastest.
     """
 
-    __slots__ = ("_buckets", "_chunk_number", "_chunks", "_count", "_shared")
+    __slots__ = ("_buckets", "_chunk_index", "_chunks", "_count", "_shared")
 
     def __init__(self, buckets: int = 0) -> None:
         self._buckets = buckets
         # A bound int method, because a Python-level method would double the lookup time.
-        self._chunk_number = buckets.__rmod__ if buckets else _CHUNK_BITS.__rrshift__
+        self._chunk_index = buckets.__rmod__ if buckets else _CHUNK_BITS.__rrshift__
         self._chunks: dict[int, dict[int, R]] = {}
         # Never iterate over this set: its order may differ between nodes.
         self._shared: set[int] = set()
@@ -52,27 +52,27 @@ class Table(Generic[R]):
         return self._count
 
     def __contains__(self, key: int) -> bool:
-        return key in self._chunks.get(self._chunk_number(key), ())
+        return key in self._chunks.get(self._chunk_index(key), ())
 
     def get(self, key: int) -> R | None:
         """Return the record for a key, or None."""
-        chunk = self._chunks.get(self._chunk_number(key))
+        chunk = self._chunks.get(self._chunk_index(key))
         return None if chunk is None else chunk.get(key)
 
     def __getitem__(self, key: int) -> R:
-        return self._chunks[self._chunk_number(key)][key]
+        return self._chunks[self._chunk_index(key)][key]
 
     def put(self, key: int, record: R) -> None:
         """Insert or replace a record."""
-        number = self._chunk_number(key)
-        chunk = self._chunks.get(number)
+        index = self._chunk_index(key)
+        chunk = self._chunks.get(index)
         if chunk is None:
-            is_last = self._buckets or not self._chunks or number > next(reversed(self._chunks))
-            chunk = self._chunks[number] = {}
+            is_last = self._buckets or not self._chunks or index > next(reversed(self._chunks))
+            chunk = self._chunks[index] = {}
             if not is_last:
                 self._chunks = dict(sorted(self._chunks.items()))
-        elif number in self._shared:
-            chunk = self._unshare(number, chunk)
+        elif index in self._shared:
+            chunk = self._unshare(index, chunk)
         if key in chunk:
             chunk[key] = record
             return
@@ -89,22 +89,22 @@ class Table(Generic[R]):
         key, stop = first, first + len(records)
         while key < stop:
             self.put(key, records[key - first])  # creates or unshares the chunk
-            number = self._chunk_number(key)
-            end = min((number + 1) << _CHUNK_BITS, stop)
-            self._chunks[number].update(zip(range(key, end), records[key - first : end - first], strict=True))
+            index = self._chunk_index(key)
+            end = min((index + 1) << _CHUNK_BITS, stop)
+            self._chunks[index].update(zip(range(key, end), records[key - first : end - first], strict=True))
             self._count += end - key - 1
             key = end
 
     def remove(self, key: int) -> None:
         """Remove a record, raising `KeyError` if it is absent."""
-        number = self._chunk_number(key)
-        chunk = self._chunks[number]
-        if number in self._shared:
-            chunk = self._unshare(number, chunk)
+        index = self._chunk_index(key)
+        chunk = self._chunks[index]
+        if index in self._shared:
+            chunk = self._unshare(index, chunk)
         del chunk[key]
         self._count -= 1
         if not chunk:
-            del self._chunks[number]
+            del self._chunks[index]
 
     def values(self) -> Iterator[R]:
         """Yield all records, in key order if the table is ordered."""
@@ -122,34 +122,34 @@ class Table(Generic[R]):
             return
         start = first >> _CHUNK_BITS
         if start in self._chunks:
-            numbers: Iterator[int] = iter(range(start, next(reversed(self._chunks)) + 1))
+            indexes: Iterator[int] = iter(range(start, next(reversed(self._chunks)) + 1))
         else:
-            numbers = (number for number in self._chunks if number > start)
-        for number in numbers:
-            for key, record in self._chunks.get(number, {}).items():
+            indexes = (index for index in self._chunks if index > start)
+        for index in indexes:
+            for key, record in self._chunks.get(index, {}).items():
                 if key >= first:
                     yield key, record
 
     def items_down_from(self, last: int) -> Iterator[tuple[int, R]]:
         """Yield (key, record) pairs in descending order, starting at ``last``. Ordered tables only."""
-        for number in reversed(self._chunks):
-            if number <= last >> _CHUNK_BITS:
-                for key, record in reversed(self._chunks[number].items()):
+        for index in reversed(self._chunks):
+            if index <= last >> _CHUNK_BITS:
+                for key, record in reversed(self._chunks[index].items()):
                     if key <= last:
                         yield key, record
 
-    def chunk(self, number: int) -> Mapping[int, R]:
+    def chunk(self, index: int) -> Mapping[int, R]:
         """Return one chunk, for scanning a large table incrementally."""
-        return self._chunks.get(number, {})
+        return self._chunks.get(index, {})
 
     def freeze(self) -> tuple[dict[int, R], ...]:
         """Return the chunks as a point-in-time view. The caller must not modify them."""
         self._shared = set(self._chunks)
         return tuple(self._chunks.values())
 
-    def _unshare(self, number: int, chunk: dict[int, R]) -> dict[int, R]:
-        self._shared.discard(number)
-        copy = self._chunks[number] = chunk.copy()
+    def _unshare(self, index: int, chunk: dict[int, R]) -> dict[int, R]:
+        self._shared.discard(index)
+        copy = self._chunks[index] = chunk.copy()
         return copy
 
 
@@ -247,12 +247,12 @@ def _is_similar(spec: TaskSpec, other: TaskSpec) -> bool:
     return replace(spec, args=other.args, payload=other.payload) == other
 
 
-_PLAIN_PENDING = 4_000
+_MAX_DECODED_PENDING = 4_000
 """How many pending tasks are kept decoded, since most of them are about to be updated."""
 
 
 class TaskTable:
-    """Tasks by id. Finished tasks are stored encoded, as are pending tasks beyond ``_PLAIN_PENDING``.
+    """Tasks by id. Finished tasks are stored encoded, as are pending tasks beyond ``_MAX_DECODED_PENDING``.
 
     Array tasks share their spec and request id rather than repeating them in each encoding.
     """
@@ -283,7 +283,7 @@ class TaskTable:
         self._table.put(task_id, pack(task) if task.state.terminal else task)
         if task.state is TaskState.PENDING:
             self._pending.append(task_id)
-            if len(self._pending) > _PLAIN_PENDING:
+            if len(self._pending) > _MAX_DECODED_PENDING:
                 self._pack(self._pending.popleft())
 
     def add_pending(self, tasks: Sequence[Task], packed: Sequence[PackedTask], pending_count: int) -> None:
@@ -292,7 +292,7 @@ class TaskTable:
         Args:
             packed: their encodings; empty if unavailable.
         """
-        if pending_count > _PLAIN_PENDING:
+        if pending_count > _MAX_DECODED_PENDING:
             self._table.extend(tasks[0].id, packed or list(map(pack, tasks)))
             return
         for task in tasks:
@@ -360,8 +360,8 @@ def key_to_request_id(key: int) -> str:
     if key & 1:
         digits = f"{key >> 1:032x}"
         return f"{digits[:12]}-{digits[12:]}"
-    number = key >> 1
-    return number.to_bytes((number.bit_length() + 7) // 8, "big")[1:].decode()
+    value = key >> 1
+    return value.to_bytes((value.bit_length() + 7) // 8, "big")[1:].decode()
 
 
 def pack_request(record: RequestRecord) -> tuple[int, bytes]:

@@ -73,8 +73,8 @@ class Dates(Record):
 
     def with_reading(self, time_ms: int, date_ms: int) -> Dates:
         """Return the mapping after observing wall-clock time ``date_ms`` at cluster time ``time_ms``."""
-        new = Reading(time_ms, date_ms - time_ms)
-        if self.readings and abs(self.readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
+        sample = Reading(time_ms, date_ms - time_ms)
+        if self.readings and abs(self.readings[-1].offset_ms - sample.offset_ms) < JITTER_MS:
             return self
         readings = self.readings
         if readings and (readings[-1].date_ms >= EARLIEST_DATE_MS) != (date_ms >= EARLIEST_DATE_MS):
@@ -82,10 +82,10 @@ class Dates(Record):
                 return self
             readings = ()
         if len(readings) > 1:
-            before, last = readings[-2:]
-            reverted = abs(before.offset_ms - new.offset_ms) < JUMP_MS
-            if reverted and abs(last.offset_ms - new.offset_ms) >= JUMP_MS:
+            baseline, latest = readings[-2:]
+            reverted = abs(baseline.offset_ms - sample.offset_ms) < JUMP_MS
+            if reverted and abs(latest.offset_ms - sample.offset_ms) >= JUMP_MS:
                 readings = readings[:-1]
-        if readings and abs(readings[-1].offset_ms - new.offset_ms) < JITTER_MS:
+        if readings and abs(readings[-1].offset_ms - sample.offset_ms) < JITTER_MS:
             return Dates(readings)
-        return Dates((*readings, new)[-MAX_READINGS:])
+        return Dates((*readings, sample)[-MAX_READINGS:])

@@ -16,7 +16,7 @@ from raftd.errors import ConfigError, RaftdError, Rejected
 from raftd.pb import admin_pb2 as pb
 from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.principal import current_principal
-from raftd.scheduler.rules.key_rotation import next_step
+from raftd.scheduler.rules.key_rotation import next_phase
 from raftd.scheduler.state.commands import ChangeKeys
 from raftd.scheduler.state.model import Health, Keys
 from raftd.security.certificates import Signer, create_signer
@@ -59,7 +59,7 @@ class KeyRotationMixin(MemberService):
         )
 
     async def _advance(self, old_keys: Keys, context: Context) -> None:
-        if (new_keys := next_step(old_keys, len(self._member.state.removed_stores))) is None:
+        if (new_keys := next_phase(old_keys, len(self._member.state.removed_stores))) is None:
             await self._start_rotation(old_keys, context)
         else:
             await self._execute(ChangeKeys(old_keys, new_keys, current_principal().user), context)

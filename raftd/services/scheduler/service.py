@@ -37,8 +37,8 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
 from raftd.rpc.grpc_status import Context, remaining_s, rpc_handler
 from raftd.rpc.principal import current_principal
 from raftd.scheduler.reads import job_progress, queries
-from raftd.scheduler.reads.demand import demand
-from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, Search
+from raftd.scheduler.reads.demand import estimate_demand
+from raftd.scheduler.reads.search import MAX_PATTERN_CHARS, TaskMatcher
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import Job, Task
 from raftd.scheduler.state.replies import Affected, Rejection, Reply
@@ -243,7 +243,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         size = min(request.page_size or DEFAULT_PAGE, MAX_PAGE)
         cursor = parse_id(request.page_token, "j") if request.page_token else 0
         await self._read_barrier(request.options, context)
-        page = queries.job_page(
+        page = queries.list_jobs(
             self._member.state,
             after=cursor,
             limit=size,
@@ -266,7 +266,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         states, search = decode_states(request.states), _parse_search(request)
         await self._read_barrier(request.options, context)
         wall_time_ms = self._member.state.dates.date_ms(self._member.cluster_clock.now_ms())
-        page = queries.task_page(
+        page = queries.list_tasks(
             self._member.state,
             after=cursor,
             limit=size,
@@ -318,7 +318,7 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         """Report the tasks waiting for a slot. Not filtered by owner, because a pool may itself run as a task."""
         await self._member.forwarder.read_barrier(context)
         offer, now_ms = OFFER.from_message(request), self._member.cluster_clock.now_ms()
-        return DEMAND.to_message(demand(self._member.state, offer, now_ms))
+        return DEMAND.to_message(estimate_demand(self._member.state, offer, now_ms))
 
     async def _read_barrier(self, options: pb.ReadOptions, context: Context) -> None:
         if not options.stale:
@@ -426,14 +426,14 @@ class SchedulerService(AttemptProxyMixin, SchedulerServicer):
         await serve_executor(self._member, request_iterator, context)
 
 
-def _parse_search(request: pb.ListRequest) -> Search | None:
+def _parse_search(request: pb.ListRequest) -> TaskMatcher | None:
     """Return the request's text filters, if any."""
     longest = max(len(request.name_pattern), len(request.search))
     if longest > MAX_PATTERN_CHARS:
         raise InvalidRequest(
             f"the pattern has {longest} characters; the limit is {MAX_PATTERN_CHARS}", try_="a part of it"
         )
-    return Search(request.name_pattern, request.search, ownership.redact) if longest else None
+    return TaskMatcher(request.name_pattern, request.search, ownership.redact) if longest else None
 
 
 def _parse_ids(ids: Collection[str]) -> dict[str, tuple[int | None, int | None]]:

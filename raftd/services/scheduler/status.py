@@ -16,7 +16,7 @@ from raftd.raft.types import Role
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.blob_replication import blob_health
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.reads.job_progress import active_jobs, paused_count, title, unfinished
+from raftd.scheduler.reads.job_progress import active_jobs, job_title, list_progress, paused_count
 from raftd.scheduler.state.attach import STORING, AttemptProgress
 from raftd.scheduler.state.capacity import free_capacity, total_capacity
 from raftd.scheduler.state.model import WHOLE_GPU, Attempt, Node, Task
@@ -55,7 +55,7 @@ class ClusterView(MemberService):
             recent_count: how many pending and how many finished tasks to include.
         """
         state, status = self._member.state, self._member.node.status()
-        counts = queries.counts(state)
+        counts = queries.count_tasks(state)
         requests = {group.needs for group in state.indexes.queue}
         requests |= {state.tasks[id_].spec.needs for node in state.nodes.values() for id_ in node.occupants}
         blobs = blob_health(state, self._member.cluster_clock.now_ms())
@@ -130,7 +130,7 @@ class ClusterView(MemberService):
     def _executing_rows(self, state: State) -> list[pb.ExecutingRow]:
         now_ms = self._member.cluster_clock.now_ms()
         rows = []
-        for row in sorted(queries.executing(state), key=lambda row: (_natural_key(row.node), row.slot)):
+        for row in sorted(queries.executing_rows(state), key=lambda row: (_natural_key(row.node), row.slot)):
             task, attempt = redact(row.task), row.attempt
             progress = self._progress(attempt)
             rows.append(
@@ -154,7 +154,7 @@ class ClusterView(MemberService):
         return [
             pb.JobRow(
                 job_id=job_name(row.job.id),
-                task=title(row.job, redact_spec(row.spec)),
+                task=job_title(row.job, redact_spec(row.spec)),
                 owner=row.spec.owner,
                 total=row.job.total,
                 pending=row.job.pending,
@@ -165,7 +165,7 @@ class ClusterView(MemberService):
                 left_ms=row.left_ms,
                 paused=row.job.paused,
             )
-            for row in unfinished(state, self._member.cluster_clock.now_ms(), limit)
+            for row in list_progress(state, self._member.cluster_clock.now_ms(), limit)
         ]
 
     def _free_node_rows(self, state: State) -> list[pb.FreeNodeRow]:

@@ -28,7 +28,7 @@ from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import sample_spec
 from raftd.scheduler.rules.request_ids import created_ms
 from raftd.scheduler.rules.submission import accepts_all, validate_request
-from raftd.scheduler.rules.submit_batching import merge, split_replies, submission_count
+from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.indexes import classify
@@ -294,7 +294,7 @@ class SubmissionHandler(MemberService):
         """
         positions: list[int] = []
         start = 0
-        for command in chain.from_iterable(map(merge, _split_batches(requests))):
+        for command in chain.from_iterable(map(merge_submits, _split_batches(requests))):
             count = submission_count(command)
             await self._maybe_yield(count)
             if count == 1 or not accepts_all(self._member.state, cast("commands.Submit", command)):
@@ -335,7 +335,7 @@ class SubmissionHandler(MemberService):
                 bytes_per_request = size / len(requests) + 64 * min(read_count, MAX_TASKS) / len(group)
                 proposals = [
                     self._member.node.propose(
-                        merge(batch), timeout=timeout, size_bytes=int(bytes_per_request * len(batch))
+                        merge_submits(batch), timeout=timeout, size_bytes=int(bytes_per_request * len(batch))
                     )
                     for batch in _split_batches(group)
                 ]
