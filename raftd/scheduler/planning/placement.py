@@ -35,7 +35,7 @@ class Hold:
 
     Attributes:
         node: where the resources are held; empty if only limits are.
-        is_partial: at least some of each requested resource (slots, memory, GPUs) is already free there.
+        is_partial: whether at least some of each requested resource (slots, memory, GPUs) is already free there.
     """
 
     task_id: int

@@ -179,7 +179,7 @@ class PlanningView:
     """The planner's input: the applied state plus this leader's in-flight proposals.
 
     Attributes:
-        prefetcher: None disables prefetching.
+        prefetcher: the prefetch tracker, or None to disable prefetching.
         memo: state carried over from the last plan. ``plan`` updates it in place.
     """
 
@@ -449,7 +449,7 @@ def _prevent_starvation(
     """Keep later tasks from starving one that can be neither placed nor prefetched.
 
     Args:
-        is_top_owner: other owners are waiting, but none occupies more slots than this task's owner.
+        is_top_owner: whether other owners are waiting, but none occupies more slots than this task's owner.
     """
     hold = ranking.hold(task_class, task.id) if task_class.slots > 1 or task_class.needs is not None else None
     if prefetcher is None:

@@ -221,7 +221,7 @@ class Prefetcher:
             self._dirty[name] = None
 
     def allocate(self, task_class: TaskClass) -> tuple[str, int, int] | None:
-        """Pick the busy slot with the shortest wait for an eligible task (see ``accepts``).
+        """Allocate the busy slot with the shortest wait for an eligible task (see ``accepts``).
 
         Returns:
             Node name, incarnation and slot, or None if the task cannot be prefetched now.

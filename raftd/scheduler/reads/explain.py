@@ -43,9 +43,9 @@ class Verdict(Struct, frozen=True):
     """A node's feasibility for a pending task.
 
     Attributes:
-        fits: the node can run the task, possibly after slots free up.
-        available: the node can run it now.
-        reasons: one per unmet requirement.
+        fits: whether the node can run the task, possibly after slots free up.
+        available: whether the node can run it now.
+        reasons: one message per unmet requirement.
     """
 
     node: str

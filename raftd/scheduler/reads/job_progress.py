@@ -20,8 +20,8 @@ class JobProgress:
     """A job in progress.
 
     Attributes:
-        job: see ``with_retries``.
-        spec: see ``sample_spec``.
+        job: the job, with retries included in its counters (``with_retries``).
+        spec: a representative task spec (``sample_spec``).
         left_ms: the estimated time to completion; None if unknown.
     """
 

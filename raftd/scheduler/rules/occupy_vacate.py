@@ -75,8 +75,8 @@ from raftd.scheduler.state.resources import MAX_MEMORY_MIB, MIB
 #   down a third, and runs again only after ``raftctl task retry``.
 # - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
 # - A prefetched attempt that is retracted, or whose node is lost before its promotion, costs nothing.
-# - A stop request overrides the executor's report, unless the attempt succeeded before the request arrived. An attempt
-#   stopped by a drain costs nothing, and its task is requeued immediately.
+# - A stop request overrides the executor's report, unless it reports success. An attempt stopped by a drain
+#   costs nothing, and its task is requeued immediately.
 
 TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
     {
@@ -208,7 +208,7 @@ def settle(
 
 
 def _oom_failure_reason(task: Task) -> str:
-    """Return why a task is put on hold after an out-of-memory node loss, or "" if it may be requeued."""
+    """Return the failure reason after an out-of-memory node loss, or "" if the task may be requeued."""
     oom_nodes = {attempt.node for attempt in task.attempts if attempt.outcome is AttemptOutcome.OUT_OF_MEMORY}
     nodes = sorted(oom_nodes | {task.attempts[-1].node})
     if len(nodes) < MAX_NODES_OUT_OF_MEMORY:

@@ -1,7 +1,7 @@
 """Schedules (cron jobs). A schedule is a template task that never starts; Fire instantiates it as a *run*.
 
 Only the leader reads the wall clock and evaluates cron expressions (``raftd.leader.due_schedules``). These rules check
-the dates it proposes against the state, so that no date runs twice, regardless of clock skew between leaders.
+its proposed fire times against the state, so that no occurrence runs twice, despite clock skew between leaders.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_COALESCED = 1_000
 """The leader stops counting missed runs here, because each takes time to compute."""
 
 MAX_CLOCK_SKEW_MS = 3 * 3_600_000
-"""If a schedule's last date is further ahead of the leader's clock than this, some clock is or was wrong, and the
+"""If the last fire time is further ahead of the leader's clock than this, some clock is or was wrong, and the
 schedule is reset to the present. Otherwise, one leader whose clock is a year fast would suspend it for a year."""
 
 _MAX_FIRE_HISTORY = 10
@@ -89,7 +89,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
     ctx.by = f"{schedule.submitted_by} on {schedule.submitted_on}".removesuffix(" on ")
     if existing := find_schedule(ctx.state, spec):
         task, previous = existing
-        # Keep the dates if the timing is unchanged, so that a run that is due now is not skipped.
+        # Keep the fire times if the timing is unchanged, so that a run that is due now is not skipped.
         timing = previous if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else schedule
         schedule = replace(
             previous,
@@ -121,7 +121,7 @@ def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejec
 
 
 def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
-    """Trigger a schedule manually, even if paused, and return the run's id. The schedule's dates are unchanged."""
+    """Trigger a schedule manually, even if paused, and return the run's id. Its fire times are unchanged."""
     now_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
     return _add_run(
         ctx, task, replace(schedule, last_run_by_hand=True), request_id, now_ms, "because of a retry"
@@ -149,7 +149,7 @@ def has_active_run(state: State, schedule: Schedule) -> bool:
 
 
 def fire(ctx: ApplyContext, command: Fire) -> Reply:
-    """Advance a schedule to a new date and create that date's run.
+    """Advance a schedule to a new fire time and create its run, unless the occurrence is skipped.
 
     The run bypasses the queue limit: the schedule was already admitted, and has at most one run at a time.
     """

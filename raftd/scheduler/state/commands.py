@@ -98,7 +98,7 @@ class Submit(Record, tag=2):
         created_ms: lower bound on the cluster time at which the client created the request id; 0 if the client did not
             report its age.
         payload_holders: the nodes that store the payload, if it is a blob.
-        schedule: for a ``cron`` spec, the initial dates and the invitation, as determined by the leader.
+        schedule: for a ``cron`` spec, the initial fire times and the invitation, as determined by the leader.
         variants: coalesced submissions. Each is accepted or rejected independently, and the reply is a ``Merged``.
         replaces: the new schedule replaces any existing one with the same owner and name.
     """
@@ -219,13 +219,13 @@ class Expire(Record, tag=12):
 
 
 class Fire(Record, tag=28):
-    """Trigger a scheduled run. Dates are Unix milliseconds.
+    """Trigger a scheduled run. Fire times are in Unix milliseconds.
 
     Attributes:
-        seen_date_ms: compare-and-swap guard; the command is rejected unless this is still the schedule's last date.
-        date_ms, next_date_ms: the latest due date, which becomes the run's date, and the following one.
-        merged: the number of earlier due dates that were missed.
-        is_reset: instead of creating a run, rewind a last date that is far in the future to ``date_ms``.
+        seen_date_ms: compare-and-swap guard; the command is rejected unless this is still the last fire time.
+        date_ms, next_date_ms: the most recent fire time, which the run is for, and the following one.
+        merged: the number of earlier occurrences that were missed.
+        is_reset: instead of creating a run, rewind a last fire time that is far in the future to ``date_ms``.
         error: instead of creating a run, fail the schedule with this reason.
     """
 

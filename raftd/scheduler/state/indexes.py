@@ -146,7 +146,7 @@ class Indexes:
         finished: finished tasks by terminal state, sorted by finish time.
         finished_by_owner: the same keys, by owner.
         finished_sizes: the size of their records.
-        schedules: active schedules, sorted by next due date.
+        schedules: active schedules, sorted by next fire time.
         unfinished_jobs: ids of jobs with unfinished tasks, retries or reused tasks.
         counted_standalone: unfinished standalone tasks, keyed by each job in their ``Task.counts_in``.
         counted_in_jobs: likewise, for tasks that belong to a job.

@@ -207,7 +207,7 @@ class State:
         return bool(self.settings.cordon_new_nodes) and not any(node.is_ready for node in self.nodes.values())
 
     def schedules(self) -> Iterator[tuple[Task, Schedule]]:
-        """Yield the active schedules by next due date. The caller may update them while iterating."""
+        """Yield the active schedules by next fire time. The caller may update them while iterating."""
         for task in [self.tasks[key_task_id(key)] for key in self.indexes.schedules]:
             assert task.schedule is not None
             yield task, task.schedule

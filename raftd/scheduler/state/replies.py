@@ -45,7 +45,7 @@ class Registered(Struct, frozen=True, gc=False):
     """Reply to RegisterNode.
 
     Attributes:
-        repeated: this incarnation was already registered, and its attempts keep running.
+        repeated: whether this incarnation was already registered. If so, its attempts keep running.
     """
 
     name: str
@@ -57,9 +57,9 @@ class Accepted(Struct, frozen=True, gc=False):
     """Reply to a submission or retry, identifying the created tasks.
 
     Attributes:
-        duplicate: the request was already accepted, and this repeats the original reply.
+        duplicate: whether this replays the reply to a request that was already accepted.
         revived_count: the number of cancelled dependents that a retry requeued. Their ids follow ``task_ids``.
-        note: why other dependents were not requeued. Omitted from duplicate replies.
+        note: a notice about paused and skipped retries. Omitted from duplicate replies.
     """
 
     first_task_id: int
@@ -225,9 +225,9 @@ class TaskChange(StrEnum):
     FIRED = "fired"
     """A schedule triggered a run."""
     RESET = "reset"
-    """A schedule was rewound to the present, because its last date was far ahead of the leader's clock."""
+    """A schedule was rewound to the present, because its last fire time was far ahead of the leader's clock."""
     SKIPPED = "skipped"
-    """A schedule came due while paused, or for a date that already ran before a rewind."""
+    """A schedule came due while paused, or for an occurrence that already ran before a rewind."""
     PAUSED = "paused"
     RESUMED = "resumed"
     RUNNING = "running"

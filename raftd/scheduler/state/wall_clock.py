@@ -6,7 +6,7 @@ Cluster time stops while the whole cluster is down, so its offset from wall-cloc
 the offset changes, the state stores a *reading* of the leader's wall clock.
 
 Bad readings are discarded in hindsight. If the offset jumps and then returns to its previous value, the reading in
-between was an outlier. A date before 2025 comes from an unset clock, and is used only until a set clock is read.
+between was an outlier. A time before 2025 comes from an unset clock, and is used only until a set clock is read.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ The match need not be exact, because a cluster outage in between increases the o
 """
 
 EARLIEST_DATE_MS = 1_735_689_600_000
-"""2025-01-01, which predates raftd. An earlier date implies an unset clock."""
+"""2025-01-01, which predates raftd. An earlier timestamp implies an unset clock."""
 
 
 _LATEST_DATE_S = 253_402_300_799  # the end of the year 9999

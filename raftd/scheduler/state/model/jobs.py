@@ -26,7 +26,7 @@ class Parameter(Record):
 
     Attributes:
         name: ``lr`` for the placeholder ``{lr}``; empty for ``{}``.
-        zipped: it advances in lockstep with the previous parameter, like columns in a table.
+        zipped: whether it advances in lockstep with the previous parameter, like columns in a table.
     """
 
     name: str
@@ -55,7 +55,7 @@ class ArraySpec(Record):
         max_running: see ``Job``.
         parameters: if given, the array sweeps their Cartesian product, and indexes number the combinations from 0. The
             last parameter varies fastest.
-        partial: the indexes select a subset of the combinations.
+        partial: whether the indexes select a subset of the combinations.
         reused: the owner's existing tasks that cover the remaining indexes. The job's dependents also wait for them.
     """
 
@@ -163,8 +163,8 @@ class Job(Record):
     Attributes:
         kind: an array's task kind; empty for a graph.
         max_failures: cancel the remaining tasks after this many have failed; 0 for no limit.
-        pending: includes prefetched tasks.
-        stopping: the job was cancelled or hit ``max_failures``, so its pending tasks will not start.
+        pending: the number of pending tasks, including prefetched ones.
+        stopping: whether the job was cancelled or hit ``max_failures``, so its pending tasks will not start.
         forgotten: the number of evicted tasks. The other counters still include them.
         max_running: the concurrency limit (``rules.dependencies``); 0 for none.
         uncreated: trailing tasks of a large array that are not yet materialized (``rules.task_creation``). They count
@@ -175,7 +175,7 @@ class Job(Record):
             tasks are counted like retries.
         reused: see ``ArraySpec``.
         size_bytes: the encoded size of ``name``, ``returned``, ``reused`` and the job's ``LargeArray``.
-        paused: retries of its tasks start out paused.
+        paused: whether retries of its tasks start out paused.
         last_retry_id: the highest id among retries that count towards the job; 0 for none.
         more_cancelled: adjustment to ``cancelled`` that accounts for reused tasks and substitutes retries for
             originals.

@@ -155,9 +155,9 @@ class TaskSpec(SparseRecord, cache_hash=True):
         needs: memory, GPUs and concurrency limits; None if the task requests only slots.
         grace_ms: the grace period between SIGTERM and SIGKILL; 0 for the node's default.
         cron, zone: a schedule's cron expression and time zone (``raftd.base.cron``).
-        schedule_id, scheduled_date_ms: a scheduled run's schedule, and its due date in Unix milliseconds.
+        schedule_id, scheduled_date_ms: a scheduled run's schedule, and its fire time in Unix milliseconds.
         stdout, stderr: files on the node to write the program's output to; empty for none.
-        paused: no new attempt starts; a schedule skips its due dates.
+        paused: no new attempt starts; a schedule skips its fire times.
         surroundings_digest: ``DIRECTORY:VARIABLES``, two digests compared by ``run --resume``. Either may be empty.
     """
 
@@ -259,15 +259,15 @@ class Attempt(Record):
 
 
 class Schedule(Record):
-    """The runtime state of a cron schedule. Dates are Unix milliseconds.
+    """The runtime state of a cron schedule. Fire times are in Unix milliseconds.
 
     Attributes:
-        last_date_ms: the high-water mark; due dates up to this one no longer trigger a run.
-        next_date_ms: the first due date after that.
+        last_date_ms: the high-water mark; fire times up to this one no longer trigger a run.
+        next_date_ms: the first fire time after that.
         invitation: the id of the invitation that bounds its lifetime; empty for none.
         last_run: the most recently created task.
-        run_date_ms: the latest due date that triggered a run.
-        used_dates_ms: the date of the last run before each recent rewind of ``last_date_ms``.
+        run_date_ms: the latest fire time that triggered a run.
+        used_dates_ms: the fire time of the last run before each recent rewind of ``last_date_ms``.
         submitted_by: the submitting user or task (``commands.Cancel``).
         submitted_on: if a task submitted it, the node that ran the attempt and thus knew its token.
         last_run_state: the name of the last run's terminal state, or empty. Survives eviction of that run.
