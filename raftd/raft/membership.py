@@ -162,7 +162,7 @@ def install(state: RaftState, configuration: Configuration) -> None:
         state.tracker.reconfigure(configuration, state.log.last_index, leads=state.role is Role.LEADER)
         state.trace(Event.CONFIGURATION_CHANGED)
     if state.role is not Role.FOLLOWER and not configuration.is_voter(state.id):
-        _step_down_non_voter(state)
+        _step_down_if_demoted(state)
     elif state.role is Role.LEADER:
         if state.transfer_target not in (NO_NODE, *configuration.voters):
             state.transfer_target = NO_NODE
@@ -173,7 +173,7 @@ def install(state: RaftState, configuration: Configuration) -> None:
         state.flush_needed = True
 
 
-def _step_down_non_voter(state: RaftState) -> None:
+def _step_down_if_demoted(state: RaftState) -> None:
     """Step down because this node is no longer a voter (thesis §4.2.2).
 
     A leader stays until it has applied the change, because the cluster may need it to commit that change.

@@ -386,11 +386,11 @@ async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_
         specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(100)]
         await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
         loop, last = asyncio.get_running_loop(), leader.leadership.last_plan
-        before, began_s = last.generation, loop.time()
+        before, began_s = last.plan_count, loop.time()
         for number in range(30):
             await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
         rest_s = leadership.LEASE_CHECK_MS / 1000  # the longest rest
-        assert last.generation - before <= 2 + (loop.time() - began_s) / rest_s
+        assert last.plan_count - before <= 2 + (loop.time() - began_s) / rest_s
         await submitted(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         await executor.detach()

@@ -176,7 +176,7 @@ MUTANTS = (
         (
             Edit(
                 RECONFIGURATION,
-                "not configuration.is_voter(state.id):\n        _step_down_non_voter(state)",
+                "not configuration.is_voter(state.id):\n        _step_down_if_demoted(state)",
                 "not configuration.is_voter(state.id):\n        pass",
             ),
             blind("role"),

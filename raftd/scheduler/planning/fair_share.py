@@ -48,7 +48,7 @@ class PlannerState:
         pinned: ids of the tasks that go before all others, in order (see ``BlockedTasks``).
         slot_turns, gpu_turns: each waiting owner's last turn number, for round-robin. Without it, the owner with the
             oldest tasks would monopolize a cluster's only GPU.
-        generation: the number of plans that have covered all their classes.
+        plan_count: the number of plans that have covered all their classes.
         deferred: unplaceable classes of owners who exhausted ``MAX_PROBES``. The next plan skips them in order to reach
             those owners' other classes.
         wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
@@ -58,7 +58,7 @@ class PlannerState:
     pinned: Sequence[int] = ()
     slot_turns: dict[str, int] = field(default_factory=dict)
     gpu_turns: dict[str, int] = field(default_factory=dict)
-    generation: int = 0
+    plan_count: int = 0
     deferred: frozenset[TaskClass] = frozenset()
     wasted_probes: int = 0
     missing: MissingModules = field(default_factory=MissingModules)
@@ -75,7 +75,7 @@ def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, Iterable
         return {**queue}
     selected = [classify(task.spec) for task in map(state.tasks.get, memo.pinned) if task]
     for classes in state.indexes.classes.values():
-        start = memo.generation % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
+        start = memo.plan_count % -(-len(classes) // MAX_CLASSES) * MAX_CLASSES
         selected += [key for key in islice(classes, start, start + MAX_CLASSES) if key not in memo.deferred]
     return {key: queue[key] for key in selected if key in queue}
 
