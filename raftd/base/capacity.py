@@ -134,7 +134,7 @@ def _run(command: tuple[str, ...]) -> str:
 
 
 def _is_installed(program: str) -> bool:
-    import shutil  # lazy, like logging: every slot imports this module but only needs `cores`
+    import shutil  # lazy, like logging: every slot imports this module but never queries GPUs
 
     return shutil.which(program) is not None
 

@@ -141,7 +141,7 @@ class NodeLeases:
         """Renew a node's lease and its attempt leases.
 
         Returns:
-            The attempt leases that outlast the node's, or None if the node's lease has already expired.
+            The attempt leases that outlast the node's, or None if the lease is revoked or leadership is lost.
         """
         node = self._member.state.nodes.get(name)
         if node is not None and node.dismissal and not node.task_ids:

@@ -78,7 +78,7 @@ class RaftNode:
             can_wait: whether to linger a few milliseconds to batch with other commands.
 
         Raises:
-            NotLeader: this node is not serving as the leader; nothing was appended.
+            NotLeader, NoLeader, ShuttingDown: this node is not serving as the leader; nothing was appended.
             DiskFull: there is no disk space for new tasks; nothing was appended.
             TooManyUncommitted: the uncommitted backlog is too large; nothing was appended.
             OutcomeUnknown: leadership was lost or the timeout expired after the entry was appended.

@@ -102,7 +102,7 @@ def rpc_handler(handler: Handler) -> Handler:
     A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged. Any other exception is a
     bug: it is logged with its traceback, and the client receives a generic error.
 
-    Requests with unknown fields are rejected before the handler runs (``check_unknown_fields``).
+    Another version's requests with unknown fields are rejected before the handler runs (``check_unknown_fields``).
     """
     wrapped: Callable[..., Any]
     if inspect.isasyncgenfunction(handler):

@@ -1,4 +1,4 @@
-"""The interpreter process, which runs one program's Python tasks sequentially.
+"""The interpreter process, which runs one client's Python tasks sequentially.
 
 The slot starts an interpreter for each submitting program. As in a process pool, calls see state left by earlier calls
 from the same program, but never by other programs. The interpreter consumes the slot's queue and reports to raftd

@@ -232,7 +232,7 @@ class UsageMonitor:
     Args:
         limits: the node's limits.
         requested_bytes: the task's memory request, or 0.
-        find_roots: given the process table, returns the roots of the attempt's process trees.
+        find_roots: given the parent pids, returns the roots of the attempt's process trees.
         reaped_ms: returns the CPU time of processes that were reaped outside those trees.
 
     Attributes:

@@ -6,7 +6,7 @@ Invariants:
 
 - One ``append`` is one record, one write and one fsync. Records never span segments; an oversized record gets a larger
   segment.
-- Every write is followed by an fsync, so at most one record is in flight and only that one can be torn. An update to
+- Every append is followed by an fsync, so at most one record is in flight and only that one can be torn. An update to
   the commit index alone is deferred until the next record, or until the log is idle.
 - A full segment is rolled over in three steps: publish the preallocated segment, append a final record (the *seal*) to
   the old one, and write the new segment's first record. ``replay`` describes what a crash in between leaves behind.
@@ -16,7 +16,7 @@ Invariants:
 - Compaction deletes whole segments, oldest first, each durably before the next. It never deletes the active segment.
 - The end mark (``EndMark``) is advanced past a record before anything in it is acknowledged. If the log is shorter at
   startup, the disk has lost writes and the node does not start.
-- ``StorageFull`` leaves the log unchanged and is safe to retry. After any other failure (``StorageFailed``), nothing is
+- ``StorageFull`` appends nothing and is safe to retry. After any other failure (``StorageFailed``), nothing is
   written or synced again.
 """
 

@@ -463,7 +463,7 @@ def find_outputs(
             contributes only its new or modified files.
 
     Raises:
-        TaskFailed: a pattern matches nothing.
+        TaskFailed: a pattern matches no new or modified file.
         InvalidArguments: a pattern is not relative.
     """
     outputs: dict[str, Path] = {}

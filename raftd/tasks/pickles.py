@@ -373,7 +373,7 @@ class NamePickler(CallPickler):
     """Pickles calls for interpreters that import the main script and therefore have their own globals."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Pickle ``__main__`` functions and classes by reference, unless they are anonymous, like lambdas."""
+        """Pickle ``__main__`` functions and classes by reference, if a qualified name can reach them."""
         if _is_resolvable(value, self.main):
             return value.__qualname__
         return super().reducer_override(value)
@@ -482,7 +482,7 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
     """Raise `_TooExpensiveError` if an object is large or may be slow to pickle.
 
     Args:
-        is_needed: whether it is part of a function or class, which calls pickle in full however long that takes.
+        is_needed: whether it is part of a function or class, which every call serializes regardless of cost.
     """
     package = type(value).__module__.partition(".")[0]
     size_bytes = getattr(value, "nbytes", None)  # NumPy arrays

@@ -1,7 +1,7 @@
 """The results of applying a log entry: one reply per command, and effects that describe the changes.
 
 Rejections are ordinary replies, never exceptions. Effects carry the updated records to watchers and the leader. Only
-the leader acts on ``Assigned``, ``StopRequested`` and ``SlotFreed``. Effects are ignored during log replay.
+the leader acts on ``Assigned``, ``StopRequested`` and ``SlotFreed``. Offline replay discards effects.
 """
 
 from __future__ import annotations
@@ -97,11 +97,11 @@ class Vacated(Struct, frozen=True, gc=False):
 
 
 class Affected(Struct, frozen=True, gc=False):
-    """Reply to bulk commands such as Cancel, SetPriority and ForgetBlobs.
+    """Generic reply to commands like Cancel, SetPriority and ForgetBlobs.
 
     Attributes:
         count: the number of modified records. For Cancel, this includes tasks that are still stopping.
-        state: the task's resulting state; None for a job.
+        state: the task's resulting state; None otherwise.
     """
 
     count: int
