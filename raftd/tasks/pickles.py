@@ -179,8 +179,8 @@ class _DeferredCall:
 _LOCKS: dict[type, Any] = {type(factory()): factory for factory in (threading.Lock, threading.RLock)}
 """Global locks are recreated in each process, as in a process pool."""
 
-_VARIABLES = _DeferredCall(main_program.variables, (False,))
-_ALL_VARIABLES = _DeferredCall(main_program.variables, (True,))
+_GLOBALS = _DeferredCall(main_program.variables, (False,))
+_ALL_GLOBALS = _DeferredCall(main_program.variables, (True,))
 
 
 def stamp(value: Any) -> str:
@@ -189,7 +189,7 @@ def stamp(value: Any) -> str:
     if type(value) in _SCALAR_TYPES and sys.getsizeof(value) < 100:
         return repr(value)
     if _is_main_function(value) and not any(_function_state(value)):
-        return _name_and_code(value)
+        return _function_id(value)
     from raftd.base.digests import digest_of  # lazy: a task's Python may not have blake3
 
     digests: list[str] = []
@@ -198,7 +198,7 @@ def stamp(value: Any) -> str:
         view = pickle.PickleBuffer(data).raw()  # needed for Fortran-ordered arrays
         digests.append(digest_of(view) if (part := known_part(view)) is None else part.digest)
 
-    _StampPickler(SimpleNamespace(write=write)).dump(value)
+    _FingerprintPickler(SimpleNamespace(write=write)).dump(value)
     return digest_of("".join(digests).encode())[:32]
 
 
@@ -215,7 +215,7 @@ def _is_sentinel(value: Any) -> bool:
     return cls is object
 
 
-def _name_and_code(function: FunctionType) -> str:
+def _function_id(function: FunctionType) -> str:
     return f"{function.__name__}.{cloudpickle._get_or_create_tracker_id(function.__code__)}"
 
 
@@ -223,12 +223,12 @@ def _function_state(function: FunctionType) -> tuple[Any, ...]:
     return function.__defaults__, function.__kwdefaults__, vars(function), function.__closure__
 
 
-class _StampPickler(_Pickler):
+class _FingerprintPickler(_Pickler):
     """Pickles for hashing only. Classes and globals are omitted, because they have their own stamps."""
 
     def reducer_override(self, value: Any) -> Any:
         if _is_main_function(value):
-            return str, (_name_and_code(value),), _function_state(value)
+            return str, (_function_id(value),), _function_state(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
             return str, (cloudpickle._get_or_create_tracker_id(value),)
         return (str, (id(value),)) if _is_sentinel(value) else super().reducer_override(value)
@@ -238,15 +238,15 @@ _NOT_PICKLABLE = (
     "{what} cannot be pickled: {error}\n"
     "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
 )
-_COPIED_MEMMAP = (
+_MEMMAP_WARNING = (
     "calls get a copy of the memmap {}, so what they write into it is lost\n"
     "try: open the file in the function; or with mode='r' if the calls only read it"
 )
-_COPIED_TENSOR = (
+_TENSOR_WARNING = (
     "calls get a copy of a PyTorch tensor or model in shared memory, so their updates to it are lost\n"
     "try: return the updates; or pass tensor.clone() or copy.deepcopy(model) if the calls only read it"
 )
-_COPIED_ARRAY = (
+_ARRAY_WARNING = (
     "calls get a copy of a NumPy array in shared memory, so what they write into it is lost\n"
     "try: return the updates; or set array.flags.writeable = False if the calls only read it"
 )
@@ -261,14 +261,14 @@ def _shared_memory_warning(value: Any) -> str:
     """Return the warning for copying a tensor or writable array that is backed by shared memory; otherwise empty."""
     if _is_instance(value, "torch", "Tensor"):
         with suppress(RuntimeError, ValueError):  # sparse and uninitialized tensors have no storage
-            return _COPIED_TENSOR if value.is_cpu and value.is_shared() else ""  # always true for CUDA
+            return _TENSOR_WARNING if value.is_cpu and value.is_shared() else ""  # always true for CUDA
     elif _is_instance(value, "numpy", "ndarray") and value.flags.writeable:
         if _is_instance(value, "numpy", "memmap"):
-            return _COPIED_MEMMAP.format(value.filename) if value.mode in ("r+", "w+") else ""
+            return _MEMMAP_WARNING.format(value.filename) if value.mode in ("r+", "w+") else ""
         owner = value.base.obj if isinstance(value.base, memoryview) else value.base
         # SharedMemory is an mmap, and multiprocessing.Array keeps its memory in `_wrapper`.
         is_shared = _is_instance(owner, "mmap", "mmap") or hasattr(owner, "_wrapper")
-        return _COPIED_ARRAY if is_shared else _shared_memory_warning(owner)
+        return _ARRAY_WARNING if is_shared else _shared_memory_warning(owner)
     return ""
 
 
@@ -281,7 +281,7 @@ class CallPickler(_Pickler):
         self._stamps: dict[int, tuple[object, str]] = {}
         self.main: dict[str, Any] = vars(sys.modules["__main__"])
         # cloudpickle substitutes this placeholder for the globals dict.
-        self.globals_ref[id(self.main)] = _VARIABLES
+        self.globals_ref[id(self.main)] = _GLOBALS
 
     def reducer_override(self, value: Any) -> Any:
         """See ``pickle.Pickler.reducer_override``."""
@@ -296,7 +296,7 @@ class CallPickler(_Pickler):
                 return reduced
             # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
-            stamps = self._stamp_all(stateful, "the attribute {} of the class {}", value)
+            stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
             return factory, values, (attributes, stamps), None, None, main_program.set_class
         if type(value) is _DeferredCall:
             return value.__reduce__()  # skip the slow dispatch table lookup
@@ -311,7 +311,7 @@ class CallPickler(_Pickler):
         if (warning := _shared_memory_warning(array)) and type(array) not in self.dispatch_table:
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
-    def _stamp_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, str]:
+    def _fingerprint_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, str]:
         """Return each variable's stamp by name. Raises a ``PicklingError`` that names any unpicklable variable."""
         for name, value in values.items():
             try:
@@ -343,7 +343,7 @@ class CallPickler(_Pickler):
                 elif type(value) in _LOCKS:
                     captured[name] = _DeferredCall(_LOCKS[type(value)])
             if not _DYNAMIC_LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
-                variables = _ALL_VARIABLES
+                variables = _ALL_GLOBALS
         return self._add_globals(function, (factory, (code, variables, *rest)), state, setter)
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
@@ -360,11 +360,13 @@ class CallPickler(_Pickler):
             captured = state[1]["__globals__"]
             if ids := {id(item) for item in captured.values() if type(item) not in _ATOMIC_TYPES}:
                 captured.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
-            state[1]["_stamps"] = self._stamp_all(captured, label, function)
+            state[1]["_stamps"] = self._fingerprint_all(captured, label, function)
             if setter is not main_program.set_function:
                 state, setter = ((), state), main_program.set_defined_function
         if setter is main_program.set_function:
-            [tracker_id] = self._stamp_all({"": function}, "a default or closure of {1}", function).values()
+            [tracker_id] = self._fingerprint_all(
+                {"": function}, "a default or closure of {1}", function
+            ).values()
             call = cloudpickle._lookup_class_or_track, (tracker_id, _DeferredCall(*call))
         return *call, state, None, None, setter
 
