@@ -13,6 +13,7 @@ A slot cleans up after itself; raftd does so if the slot is killed.
 from __future__ import annotations
 
 import os
+from _thread import allocate_lock
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -108,13 +109,15 @@ class WorkDir:
         self._path = initial_dir
         self._fingerprint: tuple[int, ...] = ()
         self._used = initial_dir is not None
+        self._lock = allocate_lock()  # a task's threads may request the directory concurrently
 
     def get_or_create(self, name: str) -> Path:
         """Return the directory, creating it as ``name`` on first use."""
-        if self._path is None:
-            path = self._parent / name
-            path.mkdir(0o700, exist_ok=True)  # a task's threads may race here
-            self._path, self._fingerprint = path, _fingerprint(path)
+        with self._lock:
+            if self._path is None:
+                path = self._parent / name
+                path.mkdir(0o700)
+                self._path, self._fingerprint = path, _fingerprint(path)
         self._used = True
         return self._path
 
