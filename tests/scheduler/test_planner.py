@@ -383,7 +383,7 @@ def test_a_task_does_not_return_to_a_node_that_has_given_it_back() -> None:
 
 
 def test_the_newest_format_that_all_nodes_know_is_used_from_one_entry_on() -> None:
-    world, in_flight = SchedulerWorld(["n1", "n2"]), InFlight()
+    world, in_flight = SchedulerWorld(["n1", "n2"], format=BASE_FORMAT), InFlight()
     view = PlanningView(world.state, in_flight)
     assert plan(view, Observations(format=BASE_FORMAT), world.now_ms) == ()
     wanted = (UseFormat(BASE_FORMAT + 1),)

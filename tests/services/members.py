@@ -93,7 +93,7 @@ class ScriptedBackups:
         self.blobs_fetched.set()
         self.ended = asyncio.Event()
 
-    async def make(self, *, allow_missing: bool, without_results: bool) -> AsyncGenerator[bytes, None]:
+    async def create(self, *, allow_missing: bool, without_results: bool) -> AsyncGenerator[bytes, None]:
         try:
             await self.blobs_fetched.wait()
         finally:
