@@ -101,7 +101,7 @@ class Affected(Struct, frozen=True, gc=False):
 
     Attributes:
         count: the number of modified records. For Cancel, this includes tasks that are still stopping.
-        state: the task's resulting state; None otherwise.
+        state: the task's resulting state; None unless the target is a single task.
     """
 
     count: int
