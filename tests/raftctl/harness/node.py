@@ -153,7 +153,7 @@ class Node(Faults):
                 directory = DataDirectory.open(path, segment_bytes=config.segment_bytes)
                 self._server = MemberServer(config, directory, fatal)
                 self.member.network.on_exited = lambda _: None
-                vars(self.member.node)["silence_ms"] = lambda store_id: 0 if is_up(store_id) else None
+                vars(self.member.node.loop)["silence_ms"] = lambda store_id: 0 if is_up(store_id) else None
                 # A command in the log would change the leases only for the second leader.
                 state = self.member.state
                 state.change_settings(replace(state.settings, lease_ms=LONG_MS, client_timeout_ms=LONG_MS))
