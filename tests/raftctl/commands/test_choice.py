@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,7 +33,7 @@ REMOTE = (
     "pause t1",
     "resume t1",
     "job cancel j1",
-    f"blob put {__file__}",
+    f"blob put {shlex.quote(__file__)}",
     f"blob name {DIGEST} data",
     "blob remove data",
     "node promote n1",
@@ -137,7 +138,7 @@ def test_a_command_uses_only_the_chosen_cluster(
         node.calls.clear()
     options = choose(way, meant, str(chosen.path / "n1.join"), monkeypatch)
     # No node can start in this test, so commands that start nodes wait until their timeout.
-    code = run([*options, "--timeout", "100ms" if command in LOCAL else "1s", *command.split()])
+    code = run([*options, "--timeout", "100ms" if command in LOCAL else "1s", *shlex.split(command)])
     assert not any(node.calls.total() for node in default.nodes.values())
     assert files(other) == before
     reached = sum(node.calls.total() for node in meant.nodes.values())
