@@ -348,15 +348,15 @@ async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it
     async with MemberCluster(3, tick_ms=tick_ms) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
-
-        async def hear(request_id: str) -> None:
-            await leader.node.propose([register(), a_submit(request_id)], timeout=10)
-            last_index = leader.node.status().last_index
-            await eventually(lambda: follower.node.status().last_index == last_index, 10, "the entry")
-
-        await hear("a")
+        await leader.node.propose([register(), a_submit("a")], timeout=10)
+        status = leader.node.status()
+        await eventually(lambda: follower.node.status().last_index >= status.last_index, 10, "the entry")
         slept = follower.raw.quiet_ticks()
         assert slept > 0
         follower.clock.shift_ms += slept * tick_ms
-        await hear("b")
+        # Deliver directly: any later message or wakeup would hide a miscounted sleep.
+        term, receiver = status.term, follower.raw.state.id
+        heartbeat = AppendEntries(status.id, receiver, term, status.last_index, term, (), 0, heartbeat=True)
+        follower.node.loop.deliver([heartbeat])
+        await asyncio.sleep(0)
         assert follower.raw.state.election_elapsed == 0
