@@ -162,7 +162,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class ApplyResult:
+class ApplyProgress:
     """The result of ``ApplyQueue.apply``.
 
     Attributes:
@@ -199,13 +199,13 @@ class ApplyQueue:
         """Enqueue entries and snapshots."""
         self._queue.extend(items)
 
-    def apply(self, until_ms: int) -> ApplyResult:
+    def apply(self, until_ms: int) -> ApplyProgress:
         """Apply at least one entry, and continue until the deadline ``until_ms``.
 
         An entry can be slow, such as one that creates a large job array. Messages and ticks must not wait behind
         several of those.
         """
-        result = ApplyResult()
+        result = ApplyProgress()
         while self._queue and (not result.index or self._clock.monotonic_ms() < until_ms):
             item = self._queue.popleft()
             if isinstance(item, ReceivedSnapshot):
