@@ -296,7 +296,7 @@ def test_no_handler_selects_from_an_exception_group() -> None:
         for node in nodes_of(path)
         if isinstance(node, ast.TryStar)
     ]
-    assert_none(found, "no `except*`: raftctl.cli.running.task_group raises the first failure itself")
+    assert_none(found, "no `except*`: raftctl.cli.runner.task_group raises the first failure itself")
 
 
 def test_only_one_module_prints() -> None:

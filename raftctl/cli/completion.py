@@ -20,9 +20,9 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from raftctl.cli import root
-from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
-from raftctl.cluster.request import ALLOW_NONE
+from raftctl.cluster.up_options import ALLOW_NONE
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.find import find_endpoints
@@ -81,7 +81,7 @@ Found = Mapping[str, str]
 """Words that can complete what the user is typing, each with a description."""
 
 
-Source: TypeAlias = Callable[[Invocation], Found]
+Source: TypeAlias = Callable[[GlobalOptions], Found]
 """Returns the possible values of a parameter, for the cluster that the command line means."""
 
 
@@ -168,13 +168,13 @@ class _Place:
     option: Any = None
     only_arguments: bool = False
     arguments: int = 0
-    asked: Invocation = field(default_factory=Invocation)
+    options: GlobalOptions = field(default_factory=GlobalOptions)
 
     def pass_word(self, word: str) -> None:
         """Process one word. Call this for each word before the cursor, from left to right."""
         if self.option is not None:
             if self.option.name in ("cluster", "address", "join_file"):
-                self.asked.take(self.option.name, word)
+                self.options.take(self.option.name, word)
             self.option = None
         elif word == "--":
             self.only_arguments = True
@@ -210,7 +210,7 @@ class _Place:
                 return {}
             parameter = arguments[min(self.arguments, len(arguments) - 1)]
         source = _SOURCES.get(f"{self.path} {parameter.name}") or _SOURCES.get(parameter.name)
-        return {} if source is None else source(self.asked)
+        return {} if source is None else source(self.options)
 
     def _options(self) -> dict[str, Any]:
         return {
@@ -230,7 +230,7 @@ def _first_line(text: str | None) -> str:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
-def _files(_: Invocation) -> Found:
+def _files(_: GlobalOptions) -> Found:
     raise CompleteFiles
 
 
@@ -238,30 +238,30 @@ def _fixed(*values: str) -> Source:
     return lambda _: dict.fromkeys(values, "")
 
 
-def _clusters(_: Invocation) -> Found:
+def _clusters(_: GlobalOptions) -> Found:
     return dict.fromkeys(cluster_names(), "")
 
 
-def _nodes(asked: Invocation) -> Found:
-    record = ClusterDirectory(asked.cluster_name()).read() if asked.address is None else None
+def _nodes(options: GlobalOptions) -> Found:
+    record = ClusterDirectory(options.cluster_name()).read() if options.address is None else None
     return {} if record is None else {**dict.fromkeys(record.names, ""), "leader": "the current leader"}
 
 
-def _tasks(asked: Invocation) -> Found:
-    return {"last": "what you submitted last", **asyncio.run(_newest(asked, jobs=False))}
+def _tasks(options: GlobalOptions) -> Found:
+    return {"last": "what you submitted last", **asyncio.run(_newest(options, jobs=False))}
 
 
-def _jobs(asked: Invocation) -> Found:
-    return {"last": "your newest job", **asyncio.run(_newest(asked, jobs=True))}
+def _jobs(options: GlobalOptions) -> Found:
+    return {"last": "your newest job", **asyncio.run(_newest(options, jobs=True))}
 
 
-def _work(asked: Invocation) -> Found:
-    return {**_jobs(asked), **_tasks(asked)}
+def _work(options: GlobalOptions) -> Found:
+    return {**_jobs(options), **_tasks(options)}
 
 
-async def _newest(asked: Invocation, *, jobs: bool) -> Found:
+async def _newest(options: GlobalOptions, *, jobs: bool) -> Found:
     """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
-    endpoints = find_endpoints(asked.cluster, asked.address)
+    endpoints = find_endpoints(options.cluster, options.address)
     absent = endpoints.absent()
     running = tuple((name, address) for name, address in endpoints.addresses if name not in absent)
     if not running:
@@ -280,7 +280,7 @@ async def _newest(asked: Invocation, *, jobs: bool) -> Found:
         return {}
 
 
-def _kinds(_: Invocation) -> Found:
+def _kinds(_: GlobalOptions) -> Found:
     return dict.fromkeys(sorted(entry_points(group="raftd.tasks").names), "")
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import typer
 
-from raftctl.cli import output, parsing, root, suggestions
-from raftctl.cli.options import Invocation
+from raftctl.cli import hint_validation, output, root, suggestions
+from raftctl.cli.options import GlobalOptions
 from raftctl.errors import CliError, system_error, system_error_try
 from raftd.errors import ExitCode, RaftdError
 
@@ -18,9 +18,9 @@ def run(arguments: Sequence[str]) -> int:
     """Run one command line, print its errors and return the exit code. Raises nothing."""
     if arguments and arguments[0] == "help":
         arguments = [*arguments[1:], "--help"]
-    asked = Invocation(tuple(arguments))
+    options = GlobalOptions(tuple(arguments))
     try:
-        code = _invoke_and_report(arguments, asked)
+        code = _invoke_and_report(arguments, options)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
@@ -29,22 +29,22 @@ def run(arguments: Sequence[str]) -> int:
     return code
 
 
-def _invoke_and_report(arguments: Sequence[str], asked: Invocation) -> int:
+def _invoke_and_report(arguments: Sequence[str], options: GlobalOptions) -> int:
     """Run a command line, print its errors and return the exit code. Raises only KeyboardInterrupt."""
     try:
-        code = _invoke(arguments, asked)
+        code = _invoke(arguments, options)
         sys.stdout.flush()
     except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
         return ExitCode.ERROR
     except SystemExit as left:
         return left.code if isinstance(left.code, int) else ExitCode.OK
     except Exception as error:
-        code = _report(error, asked)
-        return code if asked.failure_code is None else asked.failure_code
+        code = _report(error, options)
+        return code if options.failure_code is None else options.failure_code
     return code
 
 
-def _invoke(arguments: Sequence[str], asked: Invocation) -> int:
+def _invoke(arguments: Sequence[str], options: GlobalOptions) -> int:
     """Parse the command line and run its command.
 
     Do not use ``command.main`` for this. If stdout is closed, it ends the process without a message. The user
@@ -52,20 +52,20 @@ def _invoke(arguments: Sequence[str], asked: Invocation) -> int:
     """
     command = root.command()
     try:
-        with command.make_context("raftctl", list(arguments), obj=asked) as context:
+        with command.make_context("raftctl", list(arguments), obj=options) as context:
             command.invoke(context)
     except typer.Exit as left:
         return left.exit_code
     return ExitCode.OK
 
 
-def _report(error: Exception, asked: Invocation) -> int:
+def _report(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr briefly, with ``-v`` also its traceback. Return the exit code."""
     if isinstance(error, RaftdError):
         message, try_, code = error.message, error.try_, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
         # An error of typer: the command line is wrong.
-        message, try_, code = _usage(error, format_message(), asked)
+        message, try_, code = _usage(error, format_message(), options)
     elif isinstance(error, OSError):
         message, try_, code = system_error(error), system_error_try(error), ExitCode.ERROR
     else:
@@ -74,12 +74,12 @@ def _report(error: Exception, asked: Invocation) -> int:
             "run it again with -v, and report what it prints",
             ExitCode.ERROR,
         )
-    if asked.verbose:
+    if options.verbose:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
     for line in error.details if isinstance(error, CliError) else ():
         output.print_error(f"  {line}")
-    if try_ and (checked := _checked(asked.with_cluster_option(try_))):
+    if try_ and (checked := _checked(options.with_cluster_option(try_))):
         output.print_error(f"try: {checked}")
     return code
 
@@ -89,7 +89,7 @@ def _checked(try_: str) -> str:
 
     It can come from a node with another version, which knows other commands.
     """
-    return try_ if all(map(parsing.is_valid, parsing.commands_in(try_))) else ""
+    return try_ if all(map(hint_validation.is_valid, hint_validation.commands_in(try_))) else ""
 
 
 _NOT_INTEGER = r"is not a valid int\w*( range)?"
@@ -118,14 +118,14 @@ def _with_value(message: str, cause: Any) -> str:
     return message.replace(found["msg"], problem.get(found["type"], found["msg"]))
 
 
-def _usage(error: Any, message: str, asked: Invocation) -> tuple[str, str, int]:
+def _usage(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, int]:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftctl"
     if "\n" in message:  # a group without a command: the message is the group's help
         message = f"{path} needs a command"
     message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
     message = _with_value(message, error.__cause__)
-    instead = "" if context is None else suggestions.correction(message, context, asked.words)
+    instead = "" if context is None else suggestions.correction(message, context, options.words)
     if instead:
         message = re.sub(_GUESSES, "", message)
     message = re.sub(_GUESSED_COMMAND, "", message)

@@ -1,6 +1,6 @@
 """The global options of ``raftctl``, and which cluster they choose. They can stand before or after the command.
 
-`Invocation` contains the values from one command line. ``raftctl.cli.root`` adds the options to every command.
+`GlobalOptions` contains the values from one command line. ``raftctl.cli.root`` adds the options to every command.
 """
 
 import os
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
-from raftctl.discovery.choice import JOIN_FILE, choosing_variable, chosen_address, resolve_cluster
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
+from raftctl.discovery.target import JOIN_FILE, choosing_variable, chosen_address, resolve_cluster
 from raftctl.errors import UsageError
 from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
@@ -36,7 +36,7 @@ class OutputFormat(StrEnum):
     CSV = "csv"  # only for `task list`
 
 
-class Invocation(Struct):
+class GlobalOptions(Struct):
     """The global options of one command line. Those that are None were not given.
 
     Attributes:
@@ -133,7 +133,7 @@ class Invocation(Struct):
             f"-c NAME, or unset {variable}",
         )
 
-    def for_cluster(self, name: str) -> "Invocation":
+    def for_cluster(self, name: str) -> "GlobalOptions":
         """Return the same options for another local cluster."""
         return replace(self, cluster=name)
 
@@ -147,7 +147,7 @@ class Invocation(Struct):
         return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)
 
 
-def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
+def invocation(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
     """Return the global options of this command line.
 
     Args:
@@ -156,24 +156,24 @@ def invocation(ctx: typer.Context, cluster: str | None = None) -> Invocation:
     Raises:
         UsageError: ``-o`` names a file but this command writes none, or an option is empty.
     """
-    asked = _kept(ctx)
-    asked.cluster = asked.cluster if cluster is None else cluster
+    options = _kept(ctx)
+    options.cluster = options.cluster if cluster is None else cluster
     _refuse_empty_options(ctx)
-    if not asked.has_format and (chosen := defaults.setting("output")) is not None:
+    if not options.has_format and (chosen := defaults.setting("output")) is not None:
         if chosen.value not in set(OutputFormat):
             raise UsageError(
                 f"{chosen.value!r} in {chosen.source} is not an output format",
                 f"one of: {', '.join(OutputFormat)}",
             )
-        asked.format = OutputFormat(chosen.value)
-    if asked.format is OutputFormat.CSV and not ctx.command_path.endswith("task list"):
+        options.format = OutputFormat(chosen.value)
+    if options.format is OutputFormat.CSV and not ctx.command_path.endswith("task list"):
         raise UsageError("only task list has -o csv", "-o json")
-    if asked.output_file is not None and ctx.info_name not in _ANY_FILE:
+    if options.output_file is not None and ctx.info_name not in _ANY_FILE:
         instead = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
             instead = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
-        raise UsageError(f"-o {asked.output_file} is not an output format", instead)
-    return asked
+        raise UsageError(f"-o {options.output_file} is not an output format", instead)
+    return options
 
 
 def _refuse_empty_options(ctx: typer.Context) -> None:
@@ -194,9 +194,9 @@ def _refuse_empty(option: str, value: Any) -> None:
         raise UsageError(f"{option} is empty", f"leave out {option}, or give it a value")
 
 
-def _kept(ctx: typer.Context) -> Invocation:
+def _kept(ctx: typer.Context) -> GlobalOptions:
     found = ctx.find_root().obj
-    assert isinstance(found, Invocation), "raftctl.cli.root puts an Invocation into every context"
+    assert isinstance(found, GlobalOptions), "raftctl.cli.root puts the GlobalOptions into every context"
     return found
 
 
@@ -204,7 +204,7 @@ def _kept(ctx: typer.Context) -> Invocation:
 
 
 def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
-    """Store the value of a global option in the `Invocation`.
+    """Store the value of a global option in the `GlobalOptions`.
 
     Typer calls this for the options before the command, and again for those after it. A missing option changes nothing.
     """
@@ -222,7 +222,7 @@ def _option(*names: str, help: str, metavar: str | None = None, multiple: bool =
 
 
 def global_parameters() -> list[Any]:
-    """Return new parameters to add to a command. Their values go to `Invocation`, not to the command's function."""
+    """Return new parameters to add to a command. Their values go to `GlobalOptions`, not to the command's function."""
     formats = "table, wide, json or name; for task list also csv."
     declared = {
         "cluster": _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),

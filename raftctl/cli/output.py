@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import typer
 
 from raftctl.base.text import printable, to_json
-from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.errors import CliError, UsageError
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ ENDLESS = 10_000  # the line width if stdout is a file or a pipe, in columns: so
 
 
 def emit(
-    asked: Invocation,
+    options: GlobalOptions,
     value: Any,
     names: Iterable[str],
     draw: Callable[[], RenderableType | str],
@@ -54,12 +54,12 @@ def emit(
     """
     _progress_line.remove()
     try:
-        if asked.format is OutputFormat.JSON:
+        if options.format is OutputFormat.JSON:
             write_data(to_json(value, indent=2) + "\n")
-        elif asked.format is OutputFormat.NAME or (asked.quiet and brief is None):
+        elif options.format is OutputFormat.NAME or (options.quiet and brief is None):
             write_data("".join(f"{name}\n" for name in names))
         else:
-            _show_drawn(brief() if asked.quiet and brief is not None else draw())
+            _show_drawn(brief() if options.quiet and brief is not None else draw())
         sys.stdout.flush()
     except OSError as error:
         said = draw()
@@ -82,11 +82,11 @@ def _show_drawn(drawn: RenderableType | str) -> None:
         show(drawn)
 
 
-def check_lines(asked: Invocation) -> None:
+def check_lines(options: GlobalOptions) -> None:
     """Raise UsageError if the format cannot be printed line by line."""
-    if asked.format is OutputFormat.NAME:
+    if options.format is OutputFormat.NAME:
         raise UsageError(
-            f"-o {asked.format} cannot be used with a command that prints continuously", "-o json"
+            f"-o {options.format} cannot be used with a command that prints continuously", "-o json"
         )
 
 
@@ -128,10 +128,10 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
         left = left[written or 0 :]
 
 
-def say(asked: Invocation, text: str) -> None:
+def say(options: GlobalOptions, text: str) -> None:
     """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
-    if not asked.quiet:
-        print_error(asked.with_cluster_option(text))
+    if not options.quiet:
+        print_error(options.with_cluster_option(text))
 
 
 def print_error(text: str, *, title: str = "") -> None:
@@ -213,9 +213,9 @@ _progress_line = _ProgressLine()
 
 
 @contextlib.contextmanager
-def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
+def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
-    with live_line(asked) as draw:
+    with live_line(options) as draw:
         if draw is not None:
             from rich.spinner import Spinner
             from rich.text import Text
@@ -232,7 +232,7 @@ def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
 
     def print_line(text: str) -> None:
         nonlocal last
-        if asked.verbose and not asked.quiet and text != last:
+        if options.verbose and not options.quiet and text != last:
             print_error(text)
         last = text
 
@@ -240,9 +240,9 @@ def progress(asked: Invocation) -> Iterator[Callable[[str], None]]:
 
 
 @contextlib.contextmanager
-def live_line(asked: Invocation) -> Iterator[Callable[[RenderableType], None] | None]:
+def live_line(options: GlobalOptions) -> Iterator[Callable[[RenderableType], None] | None]:
     """Yield a function that shows something in a line that is redrawn in place; None if stderr is not a terminal."""
-    if asked.quiet or not sys.stderr.isatty() or os.environ.get("TERM", "") == "dumb":
+    if options.quiet or not sys.stderr.isatty() or os.environ.get("TERM", "") == "dumb":
         yield None
         return
     try:

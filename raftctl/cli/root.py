@@ -1,7 +1,7 @@
 """The table of all commands, and the root command that typer parses.
 
 The module of a command is imported only when the command is used. It contains ``app = Commands()``
-(`raftctl.cli.commands`).
+(`raftctl.cli.command_group`).
 """
 
 import importlib
@@ -19,7 +19,7 @@ from raftctl.cli import output
 from raftctl.cli.options import global_parameters
 
 
-class Word(NamedTuple):
+class CommandEntry(NamedTuple):
     """A command or group that can follow ``raftctl``.
 
     Attributes:
@@ -35,49 +35,51 @@ class Word(NamedTuple):
 
 _DESCRIBED = {
     "Every day": {
-        "run": Word("submit.run", "Run a program on the cluster; with -d, in the background"),
-        "status": Word("status.command", "Show the leader, running tasks and free nodes"),
-        "logs": Word("task.command", "Print what a task wrote to stdout and stderr", "logs"),
-        "wait": Word("task.command", "Wait until tasks or jobs have ended", "wait"),
-        "cancel": Word("task.command", "Cancel tasks or jobs", "cancel"),
-        "retry": Word("task.command", "Run failed or cancelled tasks again", "retry"),
-        "result": Word("task.command", "Print the result of a task, or fetch its files", "result"),
-        "task": Word("task.command", "List tasks, show one, or explain why it waits"),
-        "job": Word("task.job", "List arrays and graphs of tasks, or show one"),
-        "submit": Word("submit.command", "Submit a task of another kind, or a graph"),
+        "run": CommandEntry("submit.run", "Run a program on the cluster; with -d, in the background"),
+        "status": CommandEntry("status.command", "Show the leader, running tasks and free nodes"),
+        "logs": CommandEntry("task.command", "Print what a task wrote to stdout and stderr", "logs"),
+        "wait": CommandEntry("task.command", "Wait until tasks or jobs have ended", "wait"),
+        "cancel": CommandEntry("task.command", "Cancel tasks or jobs", "cancel"),
+        "retry": CommandEntry("task.command", "Run failed or cancelled tasks again", "retry"),
+        "result": CommandEntry("task.command", "Print the result of a task, or fetch its files", "result"),
+        "task": CommandEntry("task.command", "List tasks, show one, or explain why it waits"),
+        "job": CommandEntry("task.job", "List arrays and graphs of tasks, or show one"),
+        "submit": CommandEntry("submit.command", "Submit a task of another kind, or a graph"),
     },
     "Clusters": {
-        "cluster": Word("cluster.command", "Start and stop clusters; begin with: raftctl cluster up -n 5"),
-        "node": Word("node.command", "List, add, remove, start, stop and drain nodes"),
-        "dashboard": Word("dashboard.command", "Show the cluster on a web page"),
-        "doctor": Word("doctor", "Check this machine and the cluster, and say what to do"),
+        "cluster": CommandEntry(
+            "cluster.command", "Start and stop clusters; begin with: raftctl cluster up -n 5"
+        ),
+        "node": CommandEntry("node.command", "List, add, remove, start, stop and drain nodes"),
+        "dashboard": CommandEntry("dashboard.command", "Show the cluster on a web page"),
+        "doctor": CommandEntry("doctor", "Check this machine and the cluster, and say what to do"),
     },
     "Faults": {
-        "kill": Word("node.command", "Kill a node with SIGKILL, to simulate a crash", "kill"),
-        "partition": Word("node.chaos", "Cut groups of nodes off from each other", "partition"),
-        "heal": Word("node.chaos", "Remove all cuts between nodes", "heal"),
+        "kill": CommandEntry("node.command", "Kill a node with SIGKILL, to simulate a crash", "kill"),
+        "partition": CommandEntry("node.chaos", "Cut groups of nodes off from each other", "partition"),
+        "heal": CommandEntry("node.chaos", "Remove all cuts between nodes", "heal"),
     },
 }
 """The commands that have a line in ``raftctl --help``, by section. The help must fit into 40 lines."""
 
 _MORE = {
-    "backup": Word("backup", "Write all tasks, inputs and results to a file"),
-    "bench": Word("bench.command", "Measure how fast a cluster is, and what limits it"),
-    "blob": Word("blob", "Store files in the cluster, and get them anywhere"),
-    "chaos": Word("node.chaos", "Cut single connections between nodes"),
-    "completion": Word("completion", "Complete commands, names and ids with Tab"),
-    "events": Word("status.events", "Print what happens to tasks, jobs and nodes, and elections"),
-    "isolate": Word("node.chaos", "Cut a node off from all others", "isolate"),
-    "kinds": Word("kinds", "Explain the kinds of tasks and their arguments"),
-    "pause": Word("task.command", "Start no further tasks of a job or schedule", "pause"),
-    "pool": Word("pool.command", "Start workers in Slurm or Kubernetes while tasks wait"),
-    "raft": Word("raft", "Show terms, logs and members; transfer leadership"),
-    "record": Word("dashboard.recording", "Record what the web page shows to a file", "record"),
-    "render": Word("render.command", "Render a picture, with one task per tile"),
-    "replay": Word("dashboard.recording", "Play a recording on a web page", "replay"),
-    "resume": Word("task.command", "Let a paused job or schedule go on", "resume"),
-    "settings": Word("settings", "Show or change limits, retention and leases"),
-    "version": Word("version", "Show the versions of raftctl and of the nodes"),
+    "backup": CommandEntry("backup", "Write all tasks, inputs and results to a file"),
+    "bench": CommandEntry("bench.command", "Measure how fast a cluster is, and what limits it"),
+    "blob": CommandEntry("blob", "Store files in the cluster, and get them anywhere"),
+    "chaos": CommandEntry("node.chaos", "Cut single connections between nodes"),
+    "completion": CommandEntry("completion", "Complete commands, names and ids with Tab"),
+    "events": CommandEntry("status.events", "Print what happens to tasks, jobs and nodes, and elections"),
+    "isolate": CommandEntry("node.chaos", "Cut a node off from all others", "isolate"),
+    "kinds": CommandEntry("kinds", "Explain the kinds of tasks and their arguments"),
+    "pause": CommandEntry("task.command", "Start no further tasks of a job or schedule", "pause"),
+    "pool": CommandEntry("pool.command", "Start workers in Slurm or Kubernetes while tasks wait"),
+    "raft": CommandEntry("raft", "Show terms, logs and members; transfer leadership"),
+    "record": CommandEntry("dashboard.recording", "Record what the web page shows to a file", "record"),
+    "render": CommandEntry("render.command", "Render a picture, with one task per tile"),
+    "replay": CommandEntry("dashboard.recording", "Play a recording on a web page", "replay"),
+    "resume": CommandEntry("task.command", "Let a paused job or schedule go on", "resume"),
+    "settings": CommandEntry("settings", "Show or change limits, retention and leases"),
+    "version": CommandEntry("version", "Show the versions of raftctl and of the nodes"),
 }
 """The commands of which ``raftctl --help`` shows only the names."""
 

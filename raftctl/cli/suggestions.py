@@ -13,8 +13,8 @@ from difflib import get_close_matches
 from typing import Any
 
 from raftctl.cli import root
+from raftctl.cli.hint_validation import command_line
 from raftctl.cli.other_tools import example_for
-from raftctl.cli.parsing import command_line
 from raftctl.cli.programs import as_program, has_several_words, is_assignment
 from raftctl.discovery.cluster_files import cluster_names
 

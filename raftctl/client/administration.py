@@ -9,10 +9,10 @@ from raftctl.base.arguments import checked_methods
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import SILENCE_S, write_backup
-from raftctl.client.reads.raft_watching import RaftWatcher
-from raftctl.client.routing import diagnosis, limits, survey
-from raftctl.client.routing.connections import Pick, Req, Res
-from raftctl.client.sender import Sender
+from raftctl.client.reads.raft_watch import RaftWatcher
+from raftctl.client.routing import diagnosis, probe, timeouts
+from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.sender import Sender
 from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
 from raftd.scheduler.state.resources import check_labels
@@ -41,10 +41,10 @@ class Administration:
             NodeUnreachable: no node answers.
         """
         limit_s = self._sender.limit_s(timeout_s)
-        answers = await survey.ask_all(self._router, min(limit_s, limits.NODE_ANSWERS_S))
-        if survey.leading(answers.infos.values()) is None:
+        answers = await probe.ask_all(self._router, min(limit_s, timeouts.NODE_ANSWERS_S))
+        if probe.leading(answers.infos.values()) is None:
             await answers.ask_named_leader()
-        leader = survey.leading(answers.infos.values())
+        leader = probe.leading(answers.infos.values())
         chosen = leader or max(answers.infos.values(), key=lambda info: info.last_applied, default=None)
         if chosen is None:
             raise diagnosis.no_node_answers(self._router)
@@ -174,12 +174,12 @@ class Administration:
         answer = await self._router.ask(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(answer)
 
-    async def node_infos(self, *, timeout_s: float = limits.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
+    async def node_infos(self, *, timeout_s: float = timeouts.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
         """Return the `NodeInfo` of each known node that answers, by name."""
-        return (await survey.ask_all(self._router, timeout_s)).infos
+        return (await probe.ask_all(self._router, timeout_s)).infos
 
     async def ask_all_nodes(
-        self, *, timeout_s: float = limits.NODE_ANSWERS_S
+        self, *, timeout_s: float = timeouts.NODE_ANSWERS_S
     ) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
         """Return the `NodeInfo` of each member that answers, by name, and the names of the other members.
 
@@ -188,15 +188,15 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        answers = await survey.ask_all(self._router, timeout_s)
+        answers = await probe.ask_all(self._router, timeout_s)
         if not answers.infos:
             raise diagnosis.no_node_answers(self._router)
-        await survey.learn_members(self._router, timeout_s)
+        await probe.learn_members(self._router, timeout_s)
         await answers.ask_new()
         return answers.infos, answers.silent_names()
 
     def watch_raft(
-        self, *, follow: bool = True, answer_s: float = limits.NODE_ANSWERS_S
+        self, *, follow: bool = True, answer_s: float = timeouts.NODE_ANSWERS_S
     ) -> AsyncGenerator[n.RaftUpdate, None]:
         """Yield the elections, votes, cuts and other Raft events of all nodes. Works without a leader.
 
@@ -407,7 +407,7 @@ class Administration:
         if ":" in node:
             return node
         if self._router.nodes.address_of(node) is None:
-            await survey.learn_members(self._router, timeout_s)
+            await probe.learn_members(self._router, timeout_s)
         address = self._router.nodes.address_of(node)
         if address is None:
             raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")

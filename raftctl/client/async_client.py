@@ -18,25 +18,26 @@ from msgspec.structs import replace
 
 from raftctl.base.arguments import checked, checked_methods
 from raftctl.base.identifiers import is_job
-from raftctl.client import errors, names, wire
+from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.files import FileTransfers, naming_task
 from raftctl.client.calls import requests
-from raftctl.client.calls.arrays import NamedMaps
 from raftctl.client.calls.caller import Caller
-from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, Calls
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, CallDriver
 from raftctl.client.calls.futures import Future, completed, outcomes, settled
+from raftctl.client.calls.named_map import NamedMaps
 from raftctl.client.calls.requests import new_request_id, note_age
-from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.task_output import read_output
-from raftctl.client.reads.watching import Watcher, WatchFilter
-from raftctl.client.routing.connections import Pick
+from raftctl.client.reads.watch import Watcher, WatchFilter
+from raftctl.client.routing.channels import Pick
 from raftctl.client.routing.router import Router
-from raftctl.client.sender import Sender
+from raftctl.client.routing.sender import Sender
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -81,7 +82,7 @@ class AsyncClient(Caller, FileTransfers):
         endpoints = find_endpoints(cluster, address, token)
         self._router = Router(endpoints)
         self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
-        calls = Calls(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
+        calls = CallDriver(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
         maps = NamedMaps(calls, self._sender, self.tasks, self._note, max_in_flight)
         Caller.__init__(self, maps, ProgramSurroundings(endpoints.state, endpoints.cluster))
         FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
@@ -227,7 +228,7 @@ class AsyncClient(Caller, FileTransfers):
             Rejected: it has not ended, a dependency of it has failed, or `failed_only` finds no failed task.
             RaftdError: the errors of `submit`.
         """
-        ident = await names.find_one(self, ident, own=True)
+        ident = await selectors.find_one(self, ident, own=True)
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
         item.memory_mib = new_needs(mem, 0, {}).memory_mib
         if is_job(ident):
@@ -300,7 +301,7 @@ class AsyncClient(Caller, FileTransfers):
             for one in work
             if not isinstance(one, str) and one.task_id is None
         }
-        replies = iter(await names.cancel(self, [one for one in words if one is not None], send))
+        replies = iter(await selectors.cancel(self, [one for one in words if one is not None], send))
         return [reply for one in work for reply in unsent.get(id(one)) or next(replies)]
 
     async def set_priority(self, *ids: str, priority: int) -> list[m.Affected]:
@@ -340,7 +341,7 @@ class AsyncClient(Caller, FileTransfers):
             answer = await self._sender.call_once(pick, request, look="raftctl task list")
             return map(wire.affected, answer.replies)
 
-        return await names.change(self, words, send)
+        return await selectors.change(self, words, send)
 
     async def signal(self, task_id: str, name: str) -> None:
         """Send a signal to the program of a running `shell` task, and to the processes that it has started.
@@ -665,17 +666,17 @@ class AsyncClient(Caller, FileTransfers):
 
         try:
             async with asyncio.timeout(timeout_s):
-                if all(map(names.is_task_id, words)):
+                if all(map(selectors.is_task_id, words)):
                     return await wait_tasks(words)
                 if job_id:
                     raise errors.InvalidRequest(
                         "with job_id, wait takes only ids of tasks", "leave out job_id"
                     )
-                awaited = names.Awaited(self, await names.find(self, words, runs=True))
+                awaited = selectors.Awaited(self, await selectors.find(self, words, runs=True))
                 found: dict[str, list[m.Task]] = {}
                 while ids := await awaited.next():
                     found |= {
-                        task.task_id: [task] for task in await wait_tasks(filter(names.is_task_id, ids))
+                        task.task_id: [task] for task in await wait_tasks(filter(selectors.is_task_id, ids))
                     }
                     found |= {
                         ident: await self._ended_tasks(ident, on_ended) for ident in ids if is_job(ident)
@@ -738,7 +739,7 @@ class AsyncClient(Caller, FileTransfers):
             BlobNotFound, BlobDamaged: the result was stored as a blob, and no node has it any more.
             NotInBackup: the cluster was made from a backup without this result.
         """
-        if isinstance(task, str) and is_job(task := await names.find_one(self, task, runs=True)):
+        if isinstance(task, str) and is_job(task := await selectors.find_one(self, task, runs=True)):
             raise errors.InvalidRequest(
                 f"{task} is a job, and each of its tasks has its own result",
                 f"[client.result(task) for task in client.wait({task!r})]",

@@ -18,16 +18,16 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
 from raftctl.base.arguments import checked
-from raftctl.client.calls.arrays import NamedMap
 from raftctl.client.calls.chunks import Chunks
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.interpreters import end_interpreters
+from raftctl.client.calls.named_map import NamedMap
+from raftctl.client.calls.progress import CallProgress, shown
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
-from raftctl.client.interpreters import end_interpreters
 from raftctl.client.models import Backoff, Dependency
 from raftctl.client.pickling import name_of
 from raftctl.client.program.main_program import ExecutorSetup
-from raftctl.client.progress import CallProgress, shown
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints

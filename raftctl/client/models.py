@@ -16,7 +16,7 @@ from msgspec.structs import astuple, force_setattr
 
 from raftctl.base.arguments import Takes, convert_fields, converted
 from raftctl.base.record import Answer, Record
-from raftctl.client.user import user_name
+from raftctl.client.process.user import user_name
 from raftd.scheduler.state.model import (
     MAX_REUSED,
     ArraySpec,

@@ -18,8 +18,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, outcomes, settled
-from raftctl.client.loop_thread import LoopThread
-from raftctl.client.progress import CallProgress, showing
+from raftctl.client.calls.progress import CallProgress, showing
+from raftctl.client.process.loop_thread import LoopThread
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 

@@ -15,8 +15,8 @@ from raftctl.base.arguments import converted
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.names import validate_name
 from raftctl.client.placeholders import refuse_escape, validate_braces, validate_separators
+from raftctl.client.reads.selectors import validate_name
 from raftd.base import cron
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb

@@ -20,22 +20,22 @@ from msgspec.structs import replace
 from raftctl.base.durations import format_duration, iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.polling import Wait
-from raftctl.cluster import cuts, join_files, ports, shares
+from raftctl.client.routing.polling import Poller
+from raftctl.cluster import join_files, partitions, ports, resource_split
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.machines import STATE_AFTER, STOP_GRACE_S, Machines, ThisMachine
 from raftctl.cluster.membership import LEADER, NotAdded
-from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
 from raftctl.cluster.start_errors import AGAIN, HostsFailed, NotReady, NotStarted, StartFailed, last_lines
-from raftctl.cluster.starting import Outcome, Starting, Until
+from raftctl.cluster.startup import Outcome, Startup, Until
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
 from raftctl.discovery import slow_elections
-from raftctl.discovery.choice import NAME
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import Busy, exclusive
 from raftctl.discovery.process import (
     ProcessState,
 )
+from raftctl.discovery.target import NAME
 from raftctl.errors import CliError, UsageError, reported_error_try
 from raftd.errors import ExitCode, RaftdError
 
@@ -181,8 +181,8 @@ class Launcher:
                 self.note(f"resumed {', '.join(resumed)}")
             if record.complete and not record.on_hosts:
                 record = await self._with_free_ports(record, names)
-            starting = Starting(
-                self.directory, record, machines, Wait(self.timeout_s, self.progress), self.moved
+            starting = Startup(
+                self.directory, record, machines, Poller(self.timeout_s, self.progress), self.moved
             )
             outcome = await starting.run(names, until, resumed, unusable)
             if record.on_hosts:  # new nodes have data directories now
@@ -206,7 +206,7 @@ class Launcher:
             return "waiting for ports" if lost else ""
 
         with suppress(WaitTimedOut):  # the socket of a node that was just killed may exist a little longer
-            await Wait(PORT_TIMEOUT_S).until(lacks)
+            await Poller(PORT_TIMEOUT_S).until(lacks)
         if lost:
             with ports.chosen_ports(len(lost), self.timeout_s) as chosen:
                 for (node, taken), port in zip(lost.items(), chosen, strict=True):
@@ -492,8 +492,8 @@ class Launcher:
             directory.write(record.without_node(name))
             if not (node := record.node(name)).worker:
                 directory.join_file(node).unlink(missing_ok=True)
-            cuts.write(directory)
-            if shares.has_share(directory, name):
+            partitions.write(directory)
+            if resource_split.has_share(directory, name):
                 self.note(
                     f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
                 )
@@ -539,7 +539,7 @@ class Launcher:
 
         with ExitStack() as held:
             try:
-                await Wait(self.timeout_s, self.progress).until(lacks)
+                await Poller(self.timeout_s, self.progress).until(lacks)
             except WaitTimedOut:
                 held.enter_context(exclusive(name, 0, what))  # raises Busy, which names the other command
             yield

@@ -12,12 +12,12 @@ from typing import Any, Self, TypeVar
 from raftctl.base.arguments import checked
 from raftctl.base.text import count_of
 from raftctl.client.executor import RaftExecutor, wait_at_exit
-from raftctl.client.home_process import HomeProcess
-from raftctl.client.loop_thread import LoopThread
+from raftctl.client.process.identity import ForkGuard
+from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
-from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.cluster.start_errors import StartFailed
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
 
@@ -66,7 +66,7 @@ class LocalCluster:
         kinds = None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
-        self._home = HomeProcess()
+        self._home = ForkGuard()
         self._size = nodes
         _open.add(self)
         try:

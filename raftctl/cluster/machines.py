@@ -8,8 +8,8 @@ from enum import Enum
 from typing import Protocol
 
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.polling import Wait
-from raftctl.cluster import shares, spawn, start_errors
+from raftctl.client.routing.polling import Poller
+from raftctl.cluster import resource_split, spawn, start_errors
 from raftctl.cluster.ports import is_listening
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
@@ -105,7 +105,7 @@ class ThisMachine:
     ) -> Mapping[str, Launch | StartFailed]:
         """See `Machines`."""
         if not self._labels:
-            self._labels = shares.node_labels(self._directory, record, [node.name for node in nodes])
+            self._labels = resource_split.node_labels(self._directory, record, [node.name for node in nodes])
         self._loading = [node for node in self._loading if node in nodes and not is_listening(node.port)]
         results: dict[str, Launch | StartFailed] = {}
         for node in nodes:
@@ -201,7 +201,7 @@ async def _until_state(
         return f"{len(left)} processes are left" if left else ""
 
     with suppress(WaitTimedOut):
-        await Wait(timeout_s).until(lacks)
+        await Poller(timeout_s).until(lacks)
 
 
 async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:

@@ -11,8 +11,8 @@ from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
-from raftctl.client.polling import Wait
-from raftctl.client.routing.survey import leading
+from raftctl.client.routing.polling import Poller
+from raftctl.client.routing.probe import leading
 from raftctl.discovery.endpoints import start_command
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -110,7 +110,7 @@ class Added(Record):
 
 async def add_member(
     client: AsyncClient,
-    wait: Wait,
+    wait: Poller,
     name: str,
     address: str,
     *,
@@ -174,7 +174,7 @@ async def add_member(
     return Added(store_id, index, await _until_removed(client, wait, old) if old else members)
 
 
-async def _prepare_replacement(client: AsyncClient, wait: Wait, old: str, new: str, *, force: bool) -> str:
+async def _prepare_replacement(client: AsyncClient, wait: Poller, old: str, new: str, *, force: bool) -> str:
     """Return what the leader does before it replaces a member by a learner. Raise its refusal, or override it."""
     try:
         if not force:
@@ -187,7 +187,7 @@ async def _prepare_replacement(client: AsyncClient, wait: Wait, old: str, new: s
     return ""
 
 
-async def _until_answers(client: AsyncClient, wait: Wait, name: str, address: str) -> NodeInfo:
+async def _until_answers(client: AsyncClient, wait: Poller, name: str, address: str) -> NodeInfo:
     answers: list[NodeInfo] = []
 
     async def lacks() -> str:
@@ -205,7 +205,7 @@ async def _until_answers(client: AsyncClient, wait: Wait, name: str, address: st
     return answers[0]
 
 
-async def wait_for_worker(client: AsyncClient, wait: Wait, name: str) -> NodeInfo:
+async def wait_for_worker(client: AsyncClient, wait: Poller, name: str) -> NodeInfo:
     """Wait until a new worker can run tasks, and return its answer. A worker registers by itself."""
     answers: list[NodeInfo] = []
 
@@ -220,7 +220,7 @@ async def wait_for_worker(client: AsyncClient, wait: Wait, name: str) -> NodeInf
     return answers[-1]
 
 
-async def promote_member(client: AsyncClient, wait: Wait, name: str) -> Membership:
+async def promote_member(client: AsyncClient, wait: Poller, name: str) -> Membership:
     """Make a learner a voter when it has caught up, and wait until it votes. Return all members afterwards."""
 
     async def lacks(members: Membership) -> str:
@@ -257,7 +257,7 @@ def describe_catching_up(leader: NodeInfo | None, name: str) -> str:
 
 async def remove_member(
     client: AsyncClient,
-    wait: Wait,
+    wait: Poller,
     name: str,
     *,
     force: bool = False,
@@ -290,7 +290,7 @@ class Lacking(Record):
     output_count: int | None = None
 
 
-async def count_lacking(client: AsyncClient, wait: Wait, name: str, successor: str = "") -> Lacking:
+async def count_lacking(client: AsyncClient, wait: Poller, name: str, successor: str = "") -> Lacking:
     """Wait until the other voters have the blobs and the output of a node. Return what still lacks copies.
 
     Raises:
@@ -307,7 +307,9 @@ async def count_lacking(client: AsyncClient, wait: Wait, name: str, successor: s
     return lacking
 
 
-async def _check_departure(client: AsyncClient, wait: Wait, name: str, successor: str) -> tuple[str, Lacking]:
+async def _check_departure(
+    client: AsyncClient, wait: Poller, name: str, successor: str
+) -> tuple[str, Lacking]:
     """Return what the check still does (empty if it is done), and what lacks copies."""
     is_done, count, output_count = await client.admin.check_departure(name, successor)
     lacking = Lacking(count, output_count)
@@ -332,7 +334,7 @@ def check_quorum_without(
         )
 
 
-async def _until_removed(client: AsyncClient, wait: Wait, name: str, *, force: bool = False) -> Membership:
+async def _until_removed(client: AsyncClient, wait: Poller, name: str, *, force: bool = False) -> Membership:
     """Wait until a removed member may be stopped. Return the remaining members."""
     index = 0  # nodes that have applied this log entry have applied the removal; 0: not known yet
 
@@ -373,7 +375,7 @@ def why_still_needed(name: str, members: Membership, has_applied: Mapping[str, b
     return f"{sum(answers)} of {len(members.voters)} voters have applied the removal of {name}"
 
 
-async def wait_until_forgotten(client: AsyncClient, wait: Wait, name: str) -> None:
+async def wait_until_forgotten(client: AsyncClient, wait: Poller, name: str) -> None:
     """Wait until the name of a removed member is free: until its lease, and those of its tasks, have ended."""
 
     async def lacks() -> str:
@@ -384,7 +386,7 @@ async def wait_until_forgotten(client: AsyncClient, wait: Wait, name: str) -> No
     await wait.until(lacks, pause_s=0.25)
 
 
-async def remove_worker(client: AsyncClient, wait: Wait, name: str, *, is_dead: bool) -> None:
+async def remove_worker(client: AsyncClient, wait: Poller, name: str, *, is_dead: bool) -> None:
     """Delete the record of a stopped worker. The cluster refuses this until the worker's lease has expired.
 
     Args:
@@ -406,7 +408,7 @@ async def remove_worker(client: AsyncClient, wait: Wait, name: str, *, is_dead: 
 
 async def _until_members(
     client: AsyncClient,
-    wait: Wait,
+    wait: Poller,
     lacks: Callable[[Membership], Awaitable[str]],
     *,
     needs_leader: bool = True,

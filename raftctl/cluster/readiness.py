@@ -7,8 +7,8 @@ from contextlib import suppress
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.polling import Wait
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.routing.polling import Poller
 from raftctl.cluster.ports import is_listening
 from raftctl.discovery.cluster_record import NodeRecord
 from raftd.errors import RaftdError
@@ -65,7 +65,7 @@ async def after_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterVi
 
     if view.status.blobs_with_too_few_copies and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs
-            await Wait(REPAIR_S).until(lacks, pause_s=REPAIR_S / 20)
+            await Poller(REPAIR_S).until(lacks, pause_s=REPAIR_S / 20)
     return view
 
 

@@ -10,20 +10,20 @@ import typer
 
 from raftctl.base.text import count_of, printable
 from raftctl.cli import interrupts, output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import SILENCE_S
 from raftctl.errors import UsageError
 from raftctl.views.data import record
 from raftd.backup.archive import Checked
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def backup(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help="The file; a backup of this cluster is replaced.")
@@ -69,7 +69,7 @@ async def backup(
             allow_missing=allow_missing,
             without_results=without_results,
             force=force,
-            timeout_s=asked.timeout_s(SILENCE_S),
+            timeout_s=options.timeout_s(SILENCE_S),
         )
     value = {
         "file": str(file),
@@ -83,7 +83,7 @@ async def backup(
         ),
         **record(found.about, epoch=""),
     }
-    output.emit(asked, value, [str(file)], lambda: _text(file, found))
+    output.emit(options, value, [str(file)], lambda: _text(file, found))
 
 
 def _text(file: Path, found: Checked) -> str:

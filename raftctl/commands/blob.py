@@ -13,16 +13,16 @@ import typer
 from raftctl import views
 from raftctl.base.text import count_of, printable
 from raftctl.cli import interrupts, output
-from raftctl.cli.commands import Commands
+from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import pieces
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, naming_file
 from raftd.errors import ExitCode
 
-app = Commands("Store files in the cluster, and get them on any machine.")
+app = CommandGroup("Store files in the cluster, and get them on any machine.")
 
 BlobId = Annotated[str, typer.Argument(metavar="BLOB", help="The name of a blob, or its digest (BLAKE3).")]
 BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Names or digests of blobs.")]
@@ -30,7 +30,7 @@ BlobIds = Annotated[list[str], typer.Argument(metavar="BLOB", help="Names or dig
 
 @app.command()
 async def put(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file; - reads standard input.")],
     name: Annotated[
@@ -57,12 +57,12 @@ async def put(
             ref = await client.blob_put_file(kept.name, name=name)
     else:
         ref = await client.blob_put_file(file, name=name)
-    _print_ref(asked, ref)
+    _print_ref(options, ref)
 
 
 @app.command()
 async def get(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     blob: BlobId,
     to: Annotated[
@@ -89,11 +89,11 @@ async def get(
     if target != to and target.exists():  # the user has not named this file
         raise CliError(f"{target} exists already", f"to replace it: --to {target}", ExitCode.REJECTED)
     ref = await client.blob_get_file(blob, target)
-    output.say(asked, f"{printable(str(target))}: {ref.size_bytes} bytes")
+    output.say(options, f"{printable(str(target))}: {ref.size_bytes} bytes")
 
 
 @app.command()
-async def stat(asked: Invocation, client: AsyncClient, blob: BlobId) -> None:
+async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> None:
     """Show the size and names of a blob, and which nodes have it.
 
     Examples:
@@ -101,12 +101,12 @@ async def stat(asked: Invocation, client: AsyncClient, blob: BlobId) -> None:
       raftctl blob stat data -o json
     """
     found = await client.blob_stat(blob)
-    _print_stats(asked, [found], one=True)
+    _print_stats(options, [found], one=True)
 
 
 @app.command("list")
 async def list_(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     prefix: Annotated[
         str, typer.Argument(metavar="PREFIX", help="Only blobs with a name that begins with this.")
@@ -125,12 +125,12 @@ async def list_(
       raftctl blob list data
     """
     found = await client.blobs(unused=unused, name_prefix=prefix, lacking=lacking)
-    _print_stats(asked, sorted(found, key=lambda one: (not one.names, one.names, one.blob.digest)))
+    _print_stats(options, sorted(found, key=lambda one: (not one.names, one.names, one.blob.digest)))
 
 
 @app.command()
 async def name(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     blob: BlobId,
     new: Annotated[str, typer.Argument(metavar="NAME", help="The new name, for example scenes/city-3.")],
@@ -144,11 +144,11 @@ async def name(
       raftctl blob name data backup
     """
     digest = (await client.blob_stat(blob)).blob.digest
-    _print_ref(asked, await client.blob_name(digest, new))
+    _print_ref(options, await client.blob_name(digest, new))
 
 
 @app.command()
-async def remove(asked: Invocation, client: AsyncClient, blobs: BlobIds) -> None:
+async def remove(options: GlobalOptions, client: AsyncClient, blobs: BlobIds) -> None:
     """Remove names of blobs, or delete unused blobs.
 
     A blob whose name is removed is deleted, too, unless a task or another name needs it. The space of a large blob is
@@ -159,12 +159,12 @@ async def remove(asked: Invocation, client: AsyncClient, blobs: BlobIds) -> None
       raftctl blob remove data backup
     """
     count = await client.blob_remove(*blobs)
-    output.emit(asked, {"removed": count}, blobs, lambda: f"removed {count}")
+    output.emit(options, {"removed": count}, blobs, lambda: f"removed {count}")
 
 
 @app.command()
 async def verify(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     blobs: Annotated[list[str] | None, typer.Argument(metavar="BLOB", help="Names or digests.")] = None,
     every: Annotated[bool, typer.Option("--all", help="All blobs of the cluster.")] = False,
@@ -192,7 +192,7 @@ async def verify(
         except (errors.BlobNotFound, errors.Unavailable) as error:
             with suppress(errors.BlobNotFound):  # it was deleted in the meantime
                 await client.blob_stat(blob)  # without a leader, this ends the command
-                output.say(asked, f"{printable(blob)}: {error.message}")
+                output.say(options, f"{printable(blob)}: {error.message}")
                 failed.append(blob)
     damaged = {blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in found.items()}
     lines = [
@@ -203,7 +203,7 @@ async def verify(
     summary = f"{count_of(len(found), 'blob')} verified, {len(lines)} with damaged copies"
     summary += f"; {len(failed)} lost or not verified" * bool(failed)
     names = [blob for blob in found if damaged[blob]] + failed
-    output.emit(asked, {**found, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
+    output.emit(options, {**found, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
     if names:
         raise typer.Exit(ExitCode.DEGRADED)
 
@@ -215,16 +215,16 @@ def _print_file(path: Path) -> None:
                 output.write_output(piece)
 
 
-def _print_ref(asked: Invocation, ref: BlobRef) -> None:
+def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
 
-    output.emit(asked, views.data.record(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest)
+    output.emit(options, views.data.record(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest)
 
 
-def _print_stats(asked: Invocation, found: list[BlobStat], *, one: bool = False) -> None:
+def _print_stats(options: GlobalOptions, found: list[BlobStat], *, one: bool = False) -> None:
 
     rows = [views.data.blob(blob) for blob in found]
     output.emit(
-        asked,
+        options,
         rows[0] if one else rows,
         [blob.blob.digest for blob in found],
         lambda: views.tasks.blobs(found),

@@ -7,17 +7,17 @@ from typing import Annotated
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
+from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.completion import SCRIPTS
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.errors import UsageError
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def completion(
-    asked: Invocation,
+    options: GlobalOptions,
     shell: Annotated[str, typer.Argument(metavar="SHELL", help="bash, zsh or fish.")],
 ) -> None:
     """Print a script that completes commands with Tab.

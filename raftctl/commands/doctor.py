@@ -32,18 +32,17 @@ from rich.text import Text
 import raftctl
 from raftctl.base.text import count_of, printable, size
 from raftctl.cli import interrupts, output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.progress import rough_time
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.progress import rough_time
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster import ports
 from raftctl.cluster.readiness import after_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
-from raftctl.discovery.choice import state_home
 from raftctl.discovery.cluster_files import (
     MARK_VARIABLE,
     BrokenState,
@@ -55,15 +54,16 @@ from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, Endpoints, start_elsewhere
 from raftctl.discovery.find import find_endpoints
 from raftctl.discovery.process import ProcessState, started_with
+from raftctl.discovery.target import state_home
 from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
-async def doctor(asked: Invocation, client: AsyncClient) -> None:
+async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
     """Check this machine and the cluster, and say what to do.
 
     Exits with code 1 if it finds an error.
@@ -72,12 +72,12 @@ async def doctor(asked: Invocation, client: AsyncClient) -> None:
       raftctl doctor
       raftctl doctor -c test
     """
-    with output.progress(asked) as say_progress:
+    with output.progress(options) as say_progress:
         say_progress("checking")
-        found = await _findings(asked, client)
-    findings = [replace(one, try_=asked.with_cluster_option(one.try_)) for one in found]
+        found = await _findings(options, client)
+    findings = [replace(one, try_=options.with_cluster_option(one.try_)) for one in found]
     output.emit(
-        asked,
+        options,
         [
             {"level": one.level, "message": one.message, "try": one.try_ or None, "see": one.see or None}
             for one in findings
@@ -89,18 +89,18 @@ async def doctor(asked: Invocation, client: AsyncClient) -> None:
         raise typer.Exit(ExitCode.ERROR)
 
 
-async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
+async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
     found: list[Finding] = []
-    if asked.address is None:
+    if options.address is None:
         with interrupts.raising():
             found += [*check_machine(), *check_leftovers()]
-        directory = ClusterDirectory(asked.cluster_name())
+        directory = ClusterDirectory(options.cluster_name())
         try:
             found += check_files(directory, directory.require())
         except OldCluster as error:
             return [*found, Finding(ERROR, error.message, error.try_)]
         except RaftdError as error:
-            if asked.cluster is None:
+            if options.cluster is None:
                 return [*found, Finding(OK, error.message, error.try_)]
             return [*found, Finding(ERROR, error.message, error.try_, Situation.RESTORE)]
     try:
@@ -114,7 +114,7 @@ async def _findings(asked: Invocation, client: AsyncClient) -> list[Finding]:
         return [*found, _finding_of(error)]
     return [
         *found,
-        *check_nodes(view, find_endpoints(asked.cluster, asked.address)),
+        *check_nodes(view, find_endpoints(options.cluster, options.address)),
         *await _check_blobs(client, view),
     ]
 

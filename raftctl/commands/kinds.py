@@ -14,22 +14,22 @@ import typer
 
 from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
 from raftd.tasks import registry
 from raftd.tasks.registry import Registry, TaskKind
 
-app = Commands()
+app = CommandGroup()
 
 LOOK_TIMEOUT_S = 1.0
 
 
 @app.command()
 async def kinds(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="Show the whole description of this kind.")
@@ -41,16 +41,16 @@ async def kinds(
       raftctl kinds
       raftctl kinds render-tile
     """
-    installed, offers = registry.load(), await _offers(asked, client)
+    installed, offers = registry.load(), await _offers(options, client)
     names = sorted({*installed.kinds, *installed.broken, *(offers or {})})
     values = {one: _data(installed, one, offers) for one in names}
     if name is None:
-        output.emit(asked, list(values.values()), values, lambda: _table(values.values()))
-        if not asked.machine:
-            output.say(asked, "\nfor the arguments of one: raftctl kinds NAME")
+        output.emit(options, list(values.values()), values, lambda: _table(values.values()))
+        if not options.machine:
+            output.say(options, "\nfor the arguments of one: raftctl kinds NAME")
     elif name in values:
         where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
-        output.emit(asked, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
+        output.emit(options, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
     else:
         raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(values)}", ExitCode.NOT_FOUND)
 
@@ -63,14 +63,14 @@ def _table(values: Iterable[dict[str, Any]]) -> Any:
     return table
 
 
-async def _offers(asked: Invocation, client: AsyncClient) -> dict[str, list[str]] | None:
+async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
 
     try:
-        limit_s = asked.timeout_s(LOOK_TIMEOUT_S)
+        limit_s = options.timeout_s(LOOK_TIMEOUT_S)
         view = await client.cluster_view(timeout_s=limit_s, recent_count=0, leader_timeout_s=limit_s)
     except RaftdError:
-        if asked.cluster is not None or asked.address is not None:
+        if options.cluster is not None or options.address is not None:
             raise  # the user has named this cluster, so it is an error that it does not answer
         return None
     rows = [row for row in view.status.nodes if row.slots]

@@ -8,11 +8,11 @@ import typer
 
 from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation, OutputFormat
-from raftctl.cli.running import stop_when_stdout_closes
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions, OutputFormat
+from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, named
 from raftctl.commands.status.event_lines import print_events, say_what_is_missing
 from raftctl.discovery.find import find_endpoints
@@ -21,11 +21,11 @@ from raftd.errors import ExitCode
 
 SNAPSHOT_TIMEOUT_S = 60.0
 
-app = Commands(help="Show terms, logs and members; transfer the leadership.")
+app = CommandGroup(help="Show terms, logs and members; transfer the leadership.")
 
 
 @app.command()
-async def status(asked: Invocation, client: AsyncClient) -> None:
+async def status(options: GlobalOptions, client: AsyncClient) -> None:
     """Show the role, term and log of every node.
 
     For the leader it also shows how much of the log each follower has. The command waits one second for the answers of
@@ -35,16 +35,16 @@ async def status(asked: Invocation, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, silent = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(limits.NODE_ANSWERS_S))
-    value, wide = views.data.raft(infos, silent, client.cluster), asked.format is OutputFormat.WIDE
+    infos, silent = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
+    value, wide = views.data.raft(infos, silent, client.cluster), options.format is OutputFormat.WIDE
     output.emit(
-        asked, value, sorted(infos), lambda: views.raft.page(infos, silent, client.cluster, wide=wide)
+        options, value, sorted(infos), lambda: views.raft.page(infos, silent, client.cluster, wide=wide)
     )
 
 
 @app.command()
 async def timeline(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     lines: Annotated[
         int, typer.Option("-n", "--lines", metavar="N", min=1, help="Print the last N events.")
@@ -63,26 +63,28 @@ async def timeline(
       raftctl raft timeline --follow
     """
     if follow:
-        output.check_lines(asked)
-    updates = client.admin.watch_raft(follow=follow, answer_s=asked.timeout_s(limits.NODE_ANSWERS_S))
+        output.check_lines(options)
+    updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
     async with aclosing(updates):
         first = await anext(updates)
         shown = first.events[-lines:]
-        say_what_is_missing(asked, first, shown)
+        say_what_is_missing(options, first, shown)
         if not follow:
             value = [views.data.raft_event(event) for event in shown]
-            output.emit(asked, value, [one.message for one in shown], lambda: views.raft_events.lines(shown))
+            output.emit(
+                options, value, [one.message for one in shown], lambda: views.raft_events.lines(shown)
+            )
             return
-        print_events(asked, shown)
+        print_events(options, shown)
         async with stop_when_stdout_closes():
             async for update in updates:
-                say_what_is_missing(asked, update, ())
-                print_events(asked, update.events)
+                say_what_is_missing(options, update, ())
+                print_events(options, update.events)
 
 
 @app.command()
 async def log(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A node like n1, or leader. [default: all nodes]")
@@ -101,7 +103,7 @@ async def log(
       raftctl raft log
       raftctl raft log n3 -n 50
     """
-    timeout_s = asked.timeout_s(limits.NODE_ANSWERS_S)
+    timeout_s = options.timeout_s(timeouts.NODE_ANSWERS_S)
     if node is None:
         infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
         names = sorted(infos)
@@ -111,11 +113,11 @@ async def log(
         *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
     )
     value = {"logs": [views.data.plain(one) for one in logs], "silent": sorted(silent)}
-    output.emit(asked, value, names, lambda: views.raft_log.page(logs, silent, lines))
+    output.emit(options, value, names, lambda: views.raft_log.page(logs, silent, lines))
 
 
 @app.command()
-async def members(asked: Invocation, client: AsyncClient) -> None:
+async def members(options: GlobalOptions, client: AsyncClient) -> None:
     """List the members of the cluster, and which vote.
 
     Without a leader the answer comes from any node, and may be out of date.
@@ -126,12 +128,12 @@ async def members(asked: Invocation, client: AsyncClient) -> None:
     """
     found = await client.admin.members()
     value, names = views.data.membership(found, client.cluster), [member.name for member in found.members]
-    output.emit(asked, value, names, lambda: views.raft.members(found, client.cluster))
+    output.emit(options, value, names, lambda: views.raft.members(found, client.cluster))
 
 
 @app.command("transfer-leader")
 async def transfer_leader(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Annotated[
         str | None,
@@ -151,17 +153,17 @@ async def transfer_leader(
         leader, term = target, (await client.admin.node_info(target)).term
     else:
         if target:
-            await _check_answers(asked, client, target)
+            await _check_answers(options, client, target)
         found = await client.admin.transfer_leadership(target)
         leader, term = found.leader, found.term
     value = {"cluster": client.cluster, "leader": leader, "term": term, "previous": previous}
     state = "already the leader" if leader == previous else f"the leader in term {term}"
-    output.emit(asked, value, [leader], lambda: f"{leader} is {state}")
+    output.emit(options, value, [leader], lambda: f"{leader} is {state}")
 
 
 @app.command()
 async def snapshot(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A node like n1. [default: the leader]")
@@ -176,9 +178,9 @@ async def snapshot(
       raftctl raft snapshot n2
     """
     name = await _node_with_log(client, LEADER if node is None else node)
-    taken = await client.admin.take_snapshot(name, timeout_s=asked.timeout_s(SNAPSHOT_TIMEOUT_S))
+    taken = await client.admin.take_snapshot(name, timeout_s=options.timeout_s(SNAPSHOT_TIMEOUT_S))
     value = views.data.snapshot(taken, client.cluster)
-    output.emit(asked, value, [taken.node], lambda: views.raft.snapshot(taken))
+    output.emit(options, value, [taken.node], lambda: views.raft.snapshot(taken))
 
 
 async def _node_with_log(client: AsyncClient, word: str) -> str:
@@ -190,14 +192,14 @@ async def _node_with_log(client: AsyncClient, word: str) -> str:
     return name
 
 
-async def _check_answers(asked: Invocation, client: AsyncClient, target: str) -> None:
+async def _check_answers(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if the node does not answer.
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
     """
-    infos, _ = await client.admin.ask_all_nodes(timeout_s=asked.timeout_s(limits.NODE_ANSWERS_S))
+    infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
     if target not in infos:
-        endpoints = find_endpoints(asked.cluster, asked.address)
+        endpoints = find_endpoints(options.cluster, options.address)
         state = endpoints.absent().get(target)
         problem = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
         raise CliError(problem, endpoints.wake(target), ExitCode.UNAVAILABLE)

@@ -10,18 +10,18 @@ import typer
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Setting
 from raftctl.errors import UsageError
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def settings(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     changes: Annotated[
         list[str] | None, typer.Argument(metavar="NAME=VALUE", help="Settings to change.")
@@ -38,7 +38,10 @@ async def settings(
     wanted = dict(_change(text) for text in changes or ())
     found = await client.admin.set_settings(wanted) if wanted else await client.admin.settings()
     output.emit(
-        asked, [views.data.setting(one) for one in found], [one.name for one in found], lambda: _table(found)
+        options,
+        [views.data.setting(one) for one in found],
+        [one.name for one in found],
+        lambda: _table(found),
     )
 
 

@@ -7,25 +7,25 @@ from typing import Any
 
 import raftctl
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import NodeUnreachable
 from raftctl.client.nodes import NodeInfo
 from raftd.errors import RaftdError
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
-async def version(asked: Invocation, client: AsyncClient) -> None:
+async def version(options: GlobalOptions, client: AsyncClient) -> None:
     """Show the versions of raftctl and of the nodes.
 
     Examples:
       raftctl version
       raftctl version -o json
     """
-    infos = await _infos(asked, client)
+    infos = await _infos(options, client)
     nodes = {name: info.version for name, info in infos.items()}
     value: dict[str, Any] = {
         "raftctl": raftctl.__version__,
@@ -40,18 +40,18 @@ async def version(asked: Invocation, client: AsyncClient) -> None:
     lines += [f"raftd {found} on {', '.join(names)}" for found, names in by_version.items()]
     if len(by_version) > 1:
         lines.append("Until all nodes have the newest version, each of them can go back to the old one.")
-    output.emit(asked, value, [raftctl.__version__], lambda: "\n".join(lines))
+    output.emit(options, value, [raftctl.__version__], lambda: "\n".join(lines))
 
 
-async def _infos(asked: Invocation, client: AsyncClient) -> dict[str, NodeInfo]:
+async def _infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
 
     try:
         # This also asks the workers.
-        view = await client.cluster_view(timeout_s=asked.timeout_s(1.0), recent_count=0, stale=True)
+        view = await client.cluster_view(timeout_s=options.timeout_s(1.0), recent_count=0, stale=True)
     except NodeUnreachable:
         return {}  # no node runs
     except RaftdError:
-        if asked.cluster is not None or asked.address is not None:
+        if options.cluster is not None or options.address is not None:
             raise
         return {}  # the user has not named a cluster, so there may be none
     return dict(sorted(view.infos.items()))

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import NodeNotFound, Unavailable
 from raftctl.client.models import now_ms
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 
 ENTRIES_SHOWN = 60
 
@@ -46,7 +46,7 @@ async def read_logs(
         try:
             if node not in absent:
                 log = await client.admin.read_log(
-                    node, entry_count=ENTRIES_SHOWN, only_terms=True, timeout_s=limits.NODE_ANSWERS_S
+                    node, entry_count=ENTRIES_SHOWN, only_terms=True, timeout_s=timeouts.NODE_ANSWERS_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogEnd(node, terms, log.last_index, log.commit_index)

@@ -26,8 +26,8 @@ from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import Accepted, Affected, TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
-from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.pickle_text import describe
+from raftctl.dashboard.standalone import PAGE
 from raftctl.dashboard.state import job_row
 from raftctl.dashboard.task_lists import Data, Filter, TaskLists, read_filter
 from raftctl.views import data, resources

@@ -15,7 +15,7 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
 from raftctl.client.placeholders import format_values
 from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.views import reasons
+from raftctl.views import failure_groups
 
 FAILURES_GROUPED = 1_000
 
@@ -87,7 +87,7 @@ class TaskLists:
             "title": task.title,
             "label": format_values(task.values),
             "state": task.state,
-            "reason": reasons.brief(task.reason or (last.reason if last else "")),
+            "reason": failure_groups.brief(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
             "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
             "retried": task.replaced_by,
@@ -101,7 +101,7 @@ class TaskLists:
     async def failures(self, wanted: Filter) -> Data:
         """Return the latest failed tasks grouped by reason, newest first, and whether there may be earlier ones."""
         failed = [task async for task in self._find(wanted, [TaskState.FAILED], FAILURES_GROUPED)]
-        found = sorted(reasons.group(failed), key=lambda one: -number_of(one.tasks[0].task_id))
+        found = sorted(failure_groups.group(failed), key=lambda one: -number_of(one.tasks[0].task_id))
         groups = [{"reason": one.reason, "example": one.example, "count": len(one.tasks)} for one in found]
         return {"groups": groups, "more": len(failed) == FAILURES_GROUPED}
 

@@ -26,7 +26,6 @@ import msgspec
 from raftctl.base.durations import iso
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
-from raftctl.discovery.choice import state_home
 from raftctl.discovery.cluster_record import FORMAT, OLD_FORMAT, ClusterRecord, HexId, NodeRecord
 from raftctl.discovery.endpoints import (
     GO_THERE,
@@ -49,6 +48,7 @@ from raftctl.discovery.process import (
     is_of_this_boot,
     state_of,
 )
+from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
@@ -186,7 +186,7 @@ class ClusterDirectory:
 
     @property
     def shares_file(self) -> Path:
-        """Return the file that says which memory and GPUs each node has (`raftctl.cluster.shares`)."""
+        """Return the file that says which memory and GPUs each node has (`raftctl.cluster.resource_split`)."""
         return self.path / "shares.json"
 
     def node(self, name: str) -> Path:
@@ -210,7 +210,7 @@ class ClusterDirectory:
         return self.node(name) / STDERR
 
     def read_cuts(self) -> frozenset[tuple[str, str]]:
-        """Return the cuts between nodes (`raftctl.cluster.cuts`). Raises BrokenState if their file is damaged."""
+        """Return the cuts between nodes (`raftctl.cluster.partitions`). Raises BrokenState if their file is damaged."""
         try:
             return decode(read_small(self.cuts_file), frozenset[tuple[str, str]])
         except FileNotFoundError:

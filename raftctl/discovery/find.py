@@ -9,9 +9,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.discovery.choice import JOIN_FILE, chosen_address, chosen_join_file, resolve_cluster
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, start_elsewhere
+from raftctl.discovery.target import JOIN_FILE, chosen_address, chosen_join_file, resolve_cluster
 from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import read_small
 from raftd.security import join_file

@@ -17,8 +17,8 @@ import os
 import re
 from pathlib import Path
 
-from raftctl.discovery.choice import state_home
 from raftctl.discovery.process import identify
+from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
 from raftd.base.bounded_read import read_small
 from raftd.base.replacing import replacing

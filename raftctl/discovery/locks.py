@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftctl.discovery.choice import state_home
+from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
 from raftd.base.filesystem import LockHeld, LocksUnsupported, lock_file
 from raftd.errors import ExitCode

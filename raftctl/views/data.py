@@ -32,9 +32,9 @@ from raftctl.client.models import (
 )
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.client.routing.survey import leading
-from raftctl.views.places import places
-from raftctl.views.reasons import Failures
+from raftctl.client.routing.probe import leading
+from raftctl.views.failure_groups import Failures
+from raftctl.views.occupancy import places
 
 Data = dict[str, Any]
 

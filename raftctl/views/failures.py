@@ -10,7 +10,7 @@ from rich.text import Text
 from raftctl.base.text import printable
 from raftctl.client.models import Task
 from raftctl.client.placeholders import format_values
-from raftctl.views.reasons import Failures, brief
+from raftctl.views.failure_groups import Failures, brief
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""

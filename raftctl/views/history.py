@@ -12,9 +12,9 @@ from rich.text import Text
 
 from raftctl.client.models import Change
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.views.places import troubles
-from raftctl.views.reasons import brief
-from raftctl.views.sentence import listed
+from raftctl.views.failure_groups import brief
+from raftctl.views.headline import listed
+from raftctl.views.occupancy import troubles
 from raftctl.views.style import STATE_STYLES, WORK
 
 KEPT_S = 120

@@ -11,7 +11,7 @@ from rich.text import Text
 from raftctl.base.text import count_of, natural, size
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
 from raftctl.client.reads.cluster_view import with_lost_entries
-from raftctl.client.routing.survey import leading
+from raftctl.client.routing.probe import leading
 from raftctl.views import style
 
 _NODES = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")

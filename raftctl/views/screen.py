@@ -14,11 +14,11 @@ from raftctl.client.errors import Unavailable
 from raftctl.client.models import NodeRow, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
+from raftctl.views.failure_groups import brief
 from raftctl.views.failures import short_title
+from raftctl.views.headline import OLD, sentence
 from raftctl.views.history import KEPT_S, History
-from raftctl.views.places import limits, troubles
-from raftctl.views.reasons import brief
-from raftctl.views.sentence import OLD, sentence
+from raftctl.views.occupancy import limits, troubles
 from raftctl.views.status import Details, Section
 from raftctl.views.tasks import next_date
 

@@ -22,16 +22,16 @@ from rich.text import Text
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
 from raftctl.base.record import Record
 from raftctl.base.text import count_of, printable
+from raftctl.client.calls.progress import bar, rough_time
 from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
-from raftctl.client.progress import bar, rough_time
+from raftctl.client.process.user import user_name
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
-from raftctl.client.user import user_name
-from raftctl.cluster.cuts import in_words
+from raftctl.cluster.partitions import in_words
 from raftctl.views import resources, style
+from raftctl.views.failure_groups import brief
 from raftctl.views.failures import short_title
-from raftctl.views.places import limits, places, troubles
-from raftctl.views.reasons import brief
-from raftctl.views.sentence import sentence
+from raftctl.views.headline import sentence
+from raftctl.views.occupancy import limits, places, troubles
 from raftctl.views.style import STATE_STYLES
 from raftctl.views.tasks import last_run, next_date
 from raftd.scheduler.state.resources import format_gpus, format_memory

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.text import printable
-from raftctl.client import progress
+from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
 
 STATE_STYLES = {

@@ -31,7 +31,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
-from raftctl.views.reasons import Failures, group, more_memory
+from raftctl.views.failure_groups import Failures, group, more_memory
 from raftd.base.cron import format_timestamp
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory

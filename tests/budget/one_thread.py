@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftctl.client.calls.futures import Completer, Future
-from raftctl.client.loop_thread import LoopThread
+from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 
 FSYNC_S = 0.001

@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
-from raftctl.client.user import user_name
+from raftctl.client.process.user import user_name
 from tests.e2e.conftest import ProcessCluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until

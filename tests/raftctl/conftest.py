@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -49,8 +49,8 @@ def _session(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
-    monkeypatch.setattr(limits, "FIRST_PROBE_S", 5.0)
-    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 10.0)
+    monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 5.0)
+    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_S", 10.0)
     monkeypatch.setattr(kinds, "LOOK_TIMEOUT_S", 10.0)
 
@@ -58,16 +58,16 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """Use the client's own timeouts instead of the longer ones of `_patient`, for tests of nodes that hang."""
-    monkeypatch.setattr(limits, "FIRST_PROBE_S", 0.25)
-    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 1.0)
+    monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 0.25)
+    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 1.0)
 
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     """Use shorter timeouts for nodes that hang and for silent watches."""
-    monkeypatch.setattr(limits, "FIRST_TRY_S", 0.2)
-    monkeypatch.setattr(limits, "SILENCE_S", 0.2)
-    monkeypatch.setattr(limits, "ASK_OTHER_S", 0.05)
+    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 0.2)
+    monkeypatch.setattr(timeouts, "SILENCE_S", 0.2)
+    monkeypatch.setattr(timeouts, "ASK_OTHER_S", 0.05)
 
 
 def client_of(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from raftctl.cli.dispatch import run
-from raftctl.cluster.request import UpRequest
+from raftctl.cluster.up_options import UpRequest
 from raftctl.commands.render.differences import differences
 from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftctl.dashboard import recording

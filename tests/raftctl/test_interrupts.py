@@ -15,7 +15,7 @@ from raftd.errors import ExitCode
 PROGRAM = """
 import asyncio, signal, time
 from raftctl.cli import app, dispatch
-from raftctl.cli.running import caught_signals, run
+from raftctl.cli.runner import caught_signals, run
 
 now_s = 0.0
 time.monotonic = lambda: now_s  # a busy machine must not change the time between two signals

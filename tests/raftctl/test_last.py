@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery import last
-from raftctl.discovery.choice import state_home
+from raftctl.discovery.target import state_home
 
 SHELL = (
     "import sys; from raftctl.discovery import last; [print(eval(line), flush=True) for line in sys.stdin]"

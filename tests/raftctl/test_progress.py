@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.progress import CallProgress, TaskProgress, bar, rough_time, showing
 from raftctl.client.errors import ClusterLost
-from raftctl.client.progress import CallProgress, TaskProgress, bar, rough_time, showing
 from tests.support import wait_until
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli import parsing
+from raftctl.cli import hint_validation
 from tests.support import repository_files
 
 ROOT = Path(__file__).parents[2]
@@ -65,10 +65,13 @@ def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 def suggestions() -> Iterator[tuple[str, list[str]]]:
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
-        if name.startswith("raftd/pb/") or name in ("raftctl/cli/parsing.py", "raftctl/cli/suggestions.py"):
+        if name.startswith("raftd/pb/") or name in (
+            "raftctl/cli/hint_validation.py",
+            "raftctl/cli/suggestions.py",
+        ):
             continue
         for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
-            for words in parsing.commands_in(text):
+            for words in hint_validation.commands_in(text):
                 is_built = words[0] == "1" and name in BUILT
                 if words[0] not in NOT_SUGGESTED and not is_built:
                     yield f"{name}:{line}", words
@@ -77,7 +80,9 @@ def suggestions() -> Iterator[tuple[str, list[str]]]:
 def test_every_command_in_a_message_is_valid() -> None:
     found = list(suggestions())
     assert len(found) > 150
-    wrong = [f"{where}: raftctl {' '.join(words)}" for where, words in found if not parsing.is_valid(words)]
+    wrong = [
+        f"{where}: raftctl {' '.join(words)}" for where, words in found if not hint_validation.is_valid(words)
+    ]
     assert not wrong, "\n".join(("write a command as it can be typed, and end it with punctuation:", *wrong))
 
 
@@ -93,7 +98,7 @@ def test_every_command_in_a_message_is_valid() -> None:
 )
 def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | None) -> None:
     expected = commands or [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]]
-    assert list(parsing.commands_in(text)) == (expected if commands is None else commands)
+    assert list(hint_validation.commands_in(text)) == (expected if commands is None else commands)
 
 
 @pytest.mark.parametrize(
@@ -113,5 +118,5 @@ def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | 
 def test_a_command_line_is_parsed_without_running_it(
     line: str, valid: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert parsing.command_line(line.split()) == (f"raftctl {line}" if valid else "")
+    assert hint_validation.command_line(line.split()) == (f"raftctl {line}" if valid else "")
     assert capsys.readouterr() == ("", "")

@@ -21,7 +21,7 @@ PROGRAM = """
 import sys
 sys.path.append(sys.argv[1])
 from raftctl import RaftExecutor
-from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftd.tasks.surroundings import read
 from pathlib import Path
 

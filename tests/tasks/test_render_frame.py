@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.render.picture import FrameOptions, parse_tiles
+from raftctl.commands.render.image import FrameOptions, parse_tiles
 from raftd.errors import InvalidArguments
 from raftd.tasks.render.frame import (
     MAX_TILE_PIXELS,

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.render.picture import (
+from raftctl.commands.render.image import (
     Picture,
     Tile,
     TileError,
@@ -161,7 +161,7 @@ def test_an_exr_file_is_written_without_helper_threads() -> None:
     # With one CPU, Mitsuba has no helper threads. Use a separate process, which can be stopped if it hangs.
     program = """
 import drjit
-from raftctl.commands.render.picture import Picture, encode_exr
+from raftctl.commands.render.image import Picture, encode_exr
 drjit.set_thread_count(0)
 assert encode_exr(Picture(1, 1, bytes(12)))
 """

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.commands.render.picture import assemble, read_tile, read_tiles
+from raftctl.commands.render.image import assemble, read_tile, read_tiles
 from raftctl.commands.render.scenes import make_bundle
 from raftd.base.digests import digest_of
 from raftd.errors import InvalidArguments, InvalidRequest

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from raftctl.client import errors
-from raftctl.client.routing import diagnosis, limits, survey
+from raftctl.client.routing import diagnosis, probe, timeouts
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftctl.errors import naming_file
 from raftd.errors import StorageError
 from raftd.pb import admin_pb2 as admin
@@ -42,7 +42,7 @@ async def write_backup(
     # Not at the top: it is slow to import, and every client imports this module.
     from raftd.backup.archive import check_replaceable, create_backup, finish_backup
 
-    infos = (await survey.ask_all(router, limits.NODE_ANSWERS_S)).infos
+    infos = (await probe.ask_all(router, timeouts.NODE_ANSWERS_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
     if not members:
         raise diagnosis.no_node_answers(router)
@@ -70,7 +70,7 @@ def _check_task_records(path: Path) -> None:
 
 
 async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, silence_s: float) -> None:
-    tries = Tries(router, rounds=1, prefer="follower")  # the leader has the most to do
+    tries = Failover(router, rounds=1, prefer="follower")  # the leader has the most to do
     while True:
         file.seek(0)
         file.truncate()

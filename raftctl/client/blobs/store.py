@@ -11,10 +11,10 @@ from typing import BinaryIO
 
 from raftctl.base.arguments import checked_methods
 from raftctl.client import errors
+from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
-from raftctl.client.blobs.uploads import Uploads
 from raftctl.client.models import BlobRef, BlobStat
-from raftctl.client.sender import Sender
+from raftctl.client.routing.sender import Sender
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.pb import blobs_pb2 as pb
@@ -32,7 +32,7 @@ class BlobStore:
         on_moved: called for each piece of a blob that is sent or received.
     """
 
-    def __init__(self, sender: Sender, on_moved: Callable[[], None], uploads: Uploads) -> None:
+    def __init__(self, sender: Sender, on_moved: Callable[[], None], uploads: BlobKeepalive) -> None:
         self._uploads = uploads
         self._router = sender.router
         self._transfers = Transfers(sender.router, on_moved)

@@ -16,8 +16,8 @@ from typing import BinaryIO
 
 from raftctl.client import errors
 from raftctl.client.models import BlobRef
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftd.base.digests import Hash
 from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb
@@ -62,7 +62,7 @@ class Transfers:
             Unavailable: no node answered in time.
         """
         avoid = await self._without_copy(digest, timeout_s) if size_bytes > DIRECT_BYTES else None
-        tries = Tries(self._router, timeout_s, avoid=avoid)
+        tries = Failover(self._router, timeout_s, avoid=avoid)
         request = pb.GetBlobRequest(digest=digest)
         without: set[str] = set()  # the nodes that do not have the blob
         missing: errors.BlobNotFound | None = None
@@ -94,7 +94,7 @@ class Transfers:
                 await tries.failed(error)
 
     async def _without_copy(self, digest: str, timeout_s: float) -> dict[str, int]:
-        """Return the addresses of the nodes that are not holders of a blob, for `Tries`."""
+        """Return the addresses of the nodes that are not holders of a blob, for `Failover`."""
         nodes, request = self._router.nodes, pb.StatBlobRequest(digest=digest)
         try:
             found = await self._router.call(lambda s: s.blobs.Stat, request, min(timeout_s, HOLDERS_S))
@@ -106,7 +106,7 @@ class Transfers:
         self,
         frames: AsyncGenerator[pb.GetBlobResponse, None],
         file: BinaryIO,
-        tries: Tries,
+        tries: Failover,
         most_bytes: float,
     ) -> str:
         """Replace the contents of the file by what a node sends. Return the digest; nothing if it is too much."""
@@ -133,7 +133,7 @@ class Transfers:
             DiskFull: no node has space for it.
         """
         header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
-        tries = Tries(self._router, timeout_s)
+        tries = Failover(self._router, timeout_s)
         full: set[str] = set()  # the nodes that have no space for the blob
         while True:
             try:
@@ -146,7 +146,7 @@ class Transfers:
                 await tries.failed(error)
 
     async def _put_to(
-        self, address: str, header: pb.PutHeader, file: BinaryIO, tries: Tries, timeout_s: float
+        self, address: str, header: pb.PutHeader, file: BinaryIO, tries: Failover, timeout_s: float
     ) -> None:
         call = self._router.stubs(address).blobs.Put(metadata=self._router.metadata)
         pace, now_s, answers = self._paces[address], asyncio.get_running_loop().time, count()
@@ -169,7 +169,7 @@ class Transfers:
             async with asyncio.timeout(tries.left_s) as limit:
                 await upload(call, first, None if is_short else frames(), on_answer)
 
-    async def _next_member(self, tries: Tries) -> str:
+    async def _next_member(self, tries: Failover) -> str:
         """Return the address of the next node, which has answered just now. A paused one would use up the timeout.
 
         Raises:

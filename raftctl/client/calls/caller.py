@@ -16,13 +16,13 @@ from msgspec.structs import fields, replace
 
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
-from raftctl.client.calls.arrays import NamedMap, NamedMaps
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.named_map import NamedMap, NamedMaps
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
-from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings, SentSurroundings
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT
 

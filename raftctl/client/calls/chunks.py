@@ -15,7 +15,7 @@ from typing import Any
 from raftctl.client import errors, parts, pickling
 from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.calls.core import Call
-from raftctl.client.calls.driver import Calls
+from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import Future
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
@@ -67,7 +67,7 @@ class Chunks:
         is_cancelled: whether calls that have not started are no longer wanted.
     """
 
-    def __init__(self, calls: Calls, function: Call, max_open: int) -> None:
+    def __init__(self, calls: CallDriver, function: Call, max_open: int) -> None:
         self.is_cancelled = False
         self._calls = calls
         self._function = function

@@ -29,7 +29,7 @@ from msgspec import Struct, field
 
 from raftctl.client import errors, wire
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import Room, new_request_id, note_age
+from raftctl.client.calls.requests import RequestBudget, new_request_id, note_age
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
 from raftd.base.backoff import ExponentialBackoff
@@ -397,7 +397,7 @@ class CallCore:
         message = pb.RunRequest(number=number)
         sent: list[Submitted] = []
         unstored: list[Call] = []
-        room = Room()
+        room = RequestBudget()
         while (queue := next(filter(None, queues), None)) is not None:
             one = queue[0]
             if one.stage is Stage.QUEUED:

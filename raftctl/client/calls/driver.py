@@ -1,6 +1,6 @@
 """Everything that a client submits: the tasks of function calls, and the submissions of its callers.
 
-`Calls` works on the client's event loop. `core` decides what to send, and `connection` keeps the connection. The event
+`CallDriver` works on the client's event loop. `core` decides what to send, and `connection` keeps the connection. The event
 loop unpickles only results of built-in types. Unpickling others can execute any code, so it happens on another thread
 (`futures.Completer`).
 """
@@ -21,18 +21,18 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.client import errors, pickling
-from raftctl.client.blobs.uploads import Uploads
+from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
-from raftctl.client.calls.connection import Runs
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.futures import Completer, Future
+from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.calls.shared_blobs import CallStore, SharedBlobs
-from raftctl.client.calls.waiting_notice import WaitingNotice
-from raftctl.client.home_process import HomeProcess
 from raftctl.client.models import Accepted
-from raftctl.client.routing.failures import more_useful
-from raftctl.client.sender import Sender
+from raftctl.client.process.identity import ForkGuard
+from raftctl.client.routing.rpc_errors import more_useful
+from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
@@ -53,7 +53,7 @@ EXPIRE_EVERY_S = 0.02  # look for requests whose timeout has passed at most this
 FLUSH_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
 
 
-class Calls:
+class CallDriver:
     """Sends what one client submits, and completes the futures.
 
     Args:
@@ -64,17 +64,17 @@ class Calls:
     """
 
     def __init__(self, sender: Sender, title: str, max_in_flight: int, unreachable_timeout_s: float) -> None:
-        self.home = HomeProcess()
+        self.home = ForkGuard()
         self._sender = sender
         self._title = title
-        self.uploads = Uploads(sender)
+        self.uploads = BlobKeepalive(sender)
         self._store = CallStore(sender, self.heard, self.uploads)
         self.shared_blobs = SharedBlobs(
             self.uploads, lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob))
         )
         self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
-        self._runs = Runs(sender.router, self)
-        self.notice = WaitingNotice(sender.router, self.failed)
+        self._runs = RunStream(sender.router, self)
+        self.notice = WaitNotifier(sender.router, self.failed)
         self._unreachable_timeout_s = unreachable_timeout_s
         self._loop: asyncio.AbstractEventLoop | None = None
         self._completer = Completer()

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from raftctl.client import wire
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.models import Submission
-from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 
@@ -145,7 +145,7 @@ BATCH_TASKS = 10_000  # the maximum number of tasks in one request; each task of
 BATCH_BYTES = 1024 * 1024
 
 
-class Room:
+class RequestBudget:
     """The space that is left in one request. The first submission always fits."""
 
     def __init__(self) -> None:
@@ -156,7 +156,7 @@ class Room:
     def takes(self, message: pb.Submission) -> bool:
         """Count a submission, and return whether it fits into the request.
 
-        If it does not fit, the caller must send the request without it, and create a new `Room` for the next request.
+        If it does not fit, the caller must send the request without it, and create a new `RequestBudget` for the next request.
         """
         self._task_count += wire.task_count(message)
         self._size_bytes += message.ByteSize()
@@ -168,7 +168,7 @@ class Room:
 
 def in_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submission]]:
     """Split submissions into batches, each of which fits into one request."""
-    start, room = 0, Room()
+    start, room = 0, RequestBudget()
     for end, submission in enumerate(submissions):
         try:
             message = wire.submission_to_wire(submission)
@@ -176,7 +176,7 @@ def in_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submissio
             continue  # an invalid submission is refused before it is sent, so it takes no space in a request
         if not room.takes(message):
             yield submissions[start:end]
-            start, room = end, Room()
+            start, room = end, RequestBudget()
             room.takes(message)
     if start < len(submissions):
         yield submissions[start:]

@@ -7,8 +7,8 @@ import io
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
+from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.blobs.uploads import Uploads
 from raftctl.client.models import BlobRef
 
 CONFIRM_S = 30.0
@@ -33,7 +33,7 @@ class SharedBlobs:
         put: stores bytes as the blob with a digest. This is quick if the cluster has them already.
     """
 
-    def __init__(self, uploads: Uploads, put: Callable[[str, bytes], Awaitable[object]]) -> None:
+    def __init__(self, uploads: BlobKeepalive, put: Callable[[str, bytes], Awaitable[object]]) -> None:
         self._uploads = uploads
         self._put = put
         self._stored_at_s: dict[str, float] = {}

@@ -15,8 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftctl.client.home_process import new_name
 from raftctl.client.parts import pickle_call
+from raftctl.client.process.identity import new_name
 from raftd.tasks.surroundings import MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr

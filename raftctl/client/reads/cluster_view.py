@@ -20,9 +20,9 @@ from raftctl.base.text import count_of
 from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.polling import Wait
-from raftctl.client.routing import limits, survey
+from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.diagnosis import no_node_answers
+from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
@@ -84,7 +84,7 @@ class ClusterView(Record):
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:
         """The members whose states differed from the leader's in the last comparison, with what to do about each."""
-        leader = survey.leading(self.infos.values())
+        leader = probe.leading(self.infos.values())
         return {} if leader is None else {name: self._different(name) for name in leader.other_states}
 
     def _different(self, name: str) -> errors.RaftdError:
@@ -123,7 +123,7 @@ async def view_cluster(
         NodeUnreachable: no node answers at all.
     """
     request = None if stale else pb.StatusRequest(recent_count=recent_count)
-    answers = survey.Survey(router, min(timeout_s, limits.NODE_ANSWERS_S))
+    answers = probe.ClusterProbe(router, min(timeout_s, timeouts.NODE_ANSWERS_S))
 
     async def lacks() -> str:
         await answers.ask(router.nodes.addresses, request, timeout_s)
@@ -132,7 +132,7 @@ async def view_cluster(
         return "" if answers.status is not None or stale or not answers.infos else "no node leads"
 
     with contextlib.suppress(errors.WaitTimedOut):
-        await Wait(min(timeout_s, leader_timeout_s)).until(lacks)
+        await Poller(min(timeout_s, leader_timeout_s)).until(lacks)
     chosen, problem = answers.status, None
     if chosen is None:
         chosen = choose(await answers.stale_statuses(recent_count), answers.infos)
@@ -222,5 +222,5 @@ def _without_absent(status: Status, absent: Mapping[str, str]) -> Status:
 
 def with_lost_entries(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
     """Return the nodes whose logs have lost acknowledged entries, according to the leader. They must be replaced."""
-    leader = survey.leading(infos)
+    leader = probe.leading(infos)
     return () if leader is None else tuple(peer.name for peer in leader.peers if peer.progress == "lost")

@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, Mapping
 
 from raftctl.client import errors, wire
 from raftctl.client.models import Job, Status, WatchBatch
-from raftctl.client.routing import diagnosis, limits
-from raftctl.client.routing.connections import Pick, Req, Res
+from raftctl.client.routing import diagnosis, timeouts
+from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
 
 
@@ -64,7 +64,7 @@ class FollowerReads:
             RaftdError: a node has refused the request, and others would refuse it too.
         """
         next_index = from_index
-        tries = Tries(self._router, prefer="follower", avoid=self._cut_off)
+        tries = Failover(self._router, prefer="follower", avoid=self._cut_off)
         while True:
             try:
                 async with contextlib.aclosing(self._batches(await tries.next(), next_index)) as batches:
@@ -83,7 +83,7 @@ class FollowerReads:
         """
         name, leader = self._router.nodes.name_of(address), None
         request = pb.WatchRequest(from_index=next_index)
-        stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, limits.SILENCE_S)
+        stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, timeouts.SILENCE_S)
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 if response is not None:
@@ -94,13 +94,15 @@ class FollowerReads:
                     self._cut_off[address] += 1
                     raise errors.NoLeader(f"{name} knows no leader")
                 else:
-                    await self._router.reach(address, limits.SILENCE_S, trusted_s=limits.SILENCE_S)
+                    await self._router.reach(address, timeouts.SILENCE_S, trusted_s=timeouts.SILENCE_S)
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
     async def ask(self, pick: Pick[Req, Res], request: Req) -> Res:
         """Send a request for a stale read. Raises NodeUnreachable if no node answers."""
         # The caller shows the error and asks again, so give up early.
-        tries = Tries(self._router, 2 * limits.FIRST_TRY_S, rounds=3, prefer="follower", avoid=self._cut_off)
+        tries = Failover(
+            self._router, 2 * timeouts.FIRST_TRY_S, rounds=3, prefer="follower", avoid=self._cut_off
+        )
         try:
             while True:
                 try:

@@ -11,8 +11,8 @@ from contextlib import aclosing
 from raftctl.base.record import Record
 from raftctl.client import errors
 from raftctl.client.models import AttemptOutcome
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftd.pb import scheduler_pb2 as pb
 
 _COLUMNS = (
@@ -102,7 +102,7 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
     Raises:
         RaftdError: no node has sent more of the list for `timeout_s` seconds.
     """
-    tries = Tries(router, timeout_s, prefer="follower")
+    tries = Failover(router, timeout_s, prefer="follower")
     while True:
         try:
             return await _receive(router, await tries.next(), tries)
@@ -110,7 +110,7 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
             await tries.failed(error)
 
 
-async def _receive(router: Router, address: str, tries: Tries) -> AttemptHistory:
+async def _receive(router: Router, address: str, tries: Failover) -> AttemptHistory:
     columns = {name: array("q") for name in _COLUMNS}
     texts: list[str] = []
     next_index = 0

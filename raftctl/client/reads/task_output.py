@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from raftctl.client import errors, wire
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
@@ -78,7 +78,7 @@ async def read_output(
         Unavailable: no node can send it.
     """
     seen, failures = Seen(), 0
-    tries = Tries(
+    tries = Failover(
         router, rounds=CONSUME_ROUNDS if request.consume else ROUNDS, pause=ExponentialBackoff(*PAUSES_S)
     )
     while True:

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from raftctl.client import errors
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.routing import limits, survey
+from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import (
     GO_THERE,
@@ -70,13 +70,13 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
 
 
 async def _explained(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
-    answers = await survey.ask_all(router, limits.NODE_ANSWERS_S)
+    answers = await probe.ask_all(router, timeouts.NODE_ANSWERS_S)
     infos = answers.infos
     if not infos:
         return no_node_answers(router)
-    known = await survey.learn_members(router, limits.NODE_ANSWERS_S)
+    known = await probe.learn_members(router, timeouts.NODE_ANSWERS_S)
     strangers = [one.address for one in known if one.voter and one.address not in answers.asked]
-    if strangers and survey.leading(infos.values()) is None:
+    if strangers and probe.leading(infos.values()) is None:
         return _only_some_asked(failure, list(infos.values()), strangers)
     voters = [member.name for member in known if member.voter]
     voters = voters or [*infos, *answers.silent_names()]

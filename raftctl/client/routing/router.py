@@ -12,11 +12,11 @@ from collections.abc import Callable
 from grpc import aio
 
 from raftctl.client import errors
-from raftctl.client.routing import limits
-from raftctl.client.routing.connections import Connections, Pick, Req, Res
-from raftctl.client.routing.failures import was_never_sent
-from raftctl.client.routing.leaders import unless_replaced
-from raftctl.client.routing.tries import Tries
+from raftctl.client.routing import timeouts
+from raftctl.client.routing.channels import ChannelPool, Pick, Req, Res
+from raftctl.client.routing.failover import Failover
+from raftctl.client.routing.leader_watch import unless_replaced
+from raftctl.client.routing.rpc_errors import was_never_sent
 from raftd.pb.admin_pb2 import MembersRequest
 
 # After one of these errors it is certain that the request had no effect.
@@ -30,7 +30,7 @@ _HAD_NO_EFFECT = (
 )
 
 
-class Router(Connections):
+class Router(ChannelPool):
     """The connections of a client, with methods that choose the node themselves."""
 
     async def call(
@@ -50,14 +50,14 @@ class Router(Connections):
             RaftdError: a node has refused the request, and others would refuse it too. Or no node has answered within
                 `timeout_s` seconds; then this is the most useful of the nodes' errors.
         """
-        tries = Tries(self, timeout_s)
+        tries = Failover(self, timeout_s)
         while True:
             try:
                 address = await tries.next()
                 before_try(request)
                 asking = self.ask(address, pick, request, min(tries.left_s, tries.answer_s))
                 response = await unless_replaced(self, address, asking)
-                if time.monotonic() - self.nodes.members_read_at_s >= limits.REFRESH_EVERY_S:
+                if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_EVERY_S:
                     await self.refresh_members(address, tries.left_s)
                 return response
             except errors.Unavailable as error:
@@ -76,18 +76,18 @@ class Router(Connections):
             OutcomeUnknown: the node was lost after it got the request, or reported that the outcome is unknown.
             RaftdError: a node has refused the request. Or no node has accepted it within `timeout_s` seconds.
         """
-        tries = Tries(self, timeout_s)
+        tries = Failover(self, timeout_s)
         while True:
             try:
                 address = await tries.next()
                 # A node that hangs must not get the request: it could execute it much later, when the caller has given
                 # up.
-                await self.reach(address, min(tries.left_s, tries.probe_s), limits.TRUSTED_S)
+                await self.reach(address, min(tries.left_s, tries.probe_s), timeouts.TRUSTED_S)
             except errors.Unavailable as error:
                 await tries.failed(error)
                 continue
             # A repetition may begin just before the timeout. If it got no answer, its outcome would be unknown.
-            least_s = 0.0 if tries.error is None else limits.LAST_TRY_S
+            least_s = 0.0 if tries.error is None else timeouts.LAST_TRY_S
             try:
                 return await self.ask(address, pick, request, max(tries.left_s, least_s))
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
@@ -107,7 +107,7 @@ class Router(Connections):
         have been replaced.
         """
         self.nodes.members_read_at_s = time.monotonic()
-        limit_s = min(timeout_s, limits.REFRESH_S)
+        limit_s = min(timeout_s, timeouts.REFRESH_S)
         call = self.stubs(address).admin.Members(MembersRequest(), timeout=limit_s, metadata=self.metadata)
         # Ignore an error: the caller has its answer already, and the list is updated again later.
         with contextlib.suppress(aio.AioRpcError):

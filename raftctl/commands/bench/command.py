@@ -12,8 +12,8 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import parse_duration_ms
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress, say
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status
@@ -26,14 +26,14 @@ from raftctl.views import style
 from raftctl.views.data import record
 from raftd.errors import ExitCode
 
-app = Commands()
+app = CommandGroup()
 
 FAILOVER = "failover"
 
 
 @app.command()
 async def bench(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     names: Annotated[
         list[str] | None,
@@ -63,17 +63,17 @@ async def bench(
     if unknown:
         raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(MEASUREMENTS)}")
     duration_s = parse_duration_ms(duration) / 1000
-    with launching(asked) if kill_leader else nullcontext() as launcher, progress(asked) as show:
+    with launching(options) if kill_leader else nullcontext() as launcher, progress(options) as show:
         status = await client.status(recent_count=0)
         if launcher is not None:
             _check_failover(status)
         if status.pending or status.running:
-            say(asked, f"note: the figures are lower than usual, because of {_others(status)}")
-        chosen, skipped = _allowed(status, names or (), is_local=asked.address is None)
+            say(options, f"note: the figures are lower than usual, because of {_others(status)}")
+        chosen, skipped = _allowed(status, names or (), is_local=options.address is None)
         share_s = duration_s / (len(chosen) + kill_leader)
         bench = Workbench(client)
         show("looking at the disks")
-        found = await measurements.look(bench, local=asked.address is None)
+        found = await measurements.look(bench, local=options.address is None)
         figures: dict[str, Figure] = {}
         rows: list[dict[str, Any]] = []
         for name in chosen:
@@ -94,7 +94,7 @@ async def bench(
         "skipped": skipped,
         **_conditions(found, said),
     }
-    emit(asked, value, [row["name"] for row in rows], lambda: _page(value, said))
+    emit(options, value, [row["name"] for row in rows], lambda: _page(value, said))
 
 
 def _allowed(status: Status, names: Sequence[str], *, is_local: bool) -> tuple[list[str], dict[str, str]]:

@@ -11,27 +11,27 @@ from typing import Annotated
 import typer
 
 from raftctl.base.text import count_of
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, say
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
-from raftctl.cluster.request import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest, check_kinds
 from raftctl.cluster.start_errors import Degraded
-from raftctl.cluster.starting import Outcome
+from raftctl.cluster.startup import Outcome
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest, check_kinds
 from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
 from raftctl.commands.cluster.local import Moved, Name, launching, local_directory
 from raftctl.commands.node.eligibility import drained
 from raftctl.discovery import defaults
-from raftctl.discovery.choice import choosing_variable, is_path, resolve_cluster
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftctl.discovery.target import choosing_variable, is_path, resolve_cluster
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 from raftd.security import join_file
 
-app = Commands("Create and manage local clusters, and prepare clusters on several machines.")
+app = CommandGroup("Create and manage local clusters, and prepare clusters on several machines.")
 
 WORKER_TIMEOUT_S = 2.0
 RESTORED_BYTES_PER_S = 5e6
@@ -105,7 +105,7 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the clu
 
 @app.command()
 async def up(
-    asked: Invocation,
+    options: GlobalOptions,
     cluster_name: Name = None,
     nodes: NodeCount = None,
     workers: WorkerCount = None,
@@ -150,7 +150,7 @@ async def up(
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
-    backup = join_files.checked_backup(asked, from_, elsewhere=False, accept_loss=accept_loss)
+    backup = join_files.checked_backup(options, from_, elsewhere=False, accept_loss=accept_loss)
     request = UpRequest(
         size=nodes,
         slots=slots,
@@ -166,12 +166,12 @@ async def up(
         raftd=raftd,
     )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
-    with launching(asked, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
-        await _report(asked, launcher, launcher.up(request, wait=wait))
-    if not asked.machine:
+    with launching(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
+        await _report(options, launcher, launcher.up(request, wait=wait))
+    if not options.machine:
         runs_programs = "shell" in launcher.directory.require().options.allow
         first = ("raftctl run echo hello" if runs_programs else "raftctl submit noop --wait", *FIRST_COMMANDS)
-        say(asked, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
+        say(options, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
 
 
 def _on_hosts(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
@@ -196,7 +196,7 @@ app.command()(recovery.recover)
 
 @app.command()
 async def down(
-    asked: Invocation,
+    options: GlobalOptions,
     cluster_name: Name = None,
     all_: Annotated[bool, typer.Option("--all", help="Delete all local clusters.")] = False,
     purge: Annotated[
@@ -213,12 +213,12 @@ async def down(
     """
     if all_ and cluster_name is not None:
         raise UsageError("--all cannot be combined with a name", "raftctl cluster down --all")
-    chosen = cluster_names() if all_ else (asked.cluster_name(),)
+    chosen = cluster_names() if all_ else (options.cluster_name(),)
     for one in chosen:  # with --all, do not fail after some are deleted
-        local_directory(asked.for_cluster(one))
+        local_directory(options.for_cluster(one))
     gone = []
     for one in chosen:
-        with launching(asked.for_cluster(one)) as launcher:
+        with launching(options.for_cluster(one)) as launcher:
             if await launcher.down(purge=purge):
                 gone.append(one)
     done = (
@@ -228,26 +228,26 @@ async def down(
     )
     if not chosen:
         done = "nothing to delete: there is no local cluster"
-    emit(asked, {"deleted": gone}, gone, lambda: done)
+    emit(options, {"deleted": gone}, gone, lambda: done)
 
 
 @app.command()
-async def stop(asked: Invocation, cluster_name: Name = None) -> None:
+async def stop(options: GlobalOptions, cluster_name: Name = None) -> None:
     """Stop all nodes, and keep their data for `cluster start`.
 
     Examples:
       raftctl cluster stop
       raftctl cluster stop test
     """
-    with launching(asked) as launcher:
+    with launching(options) as launcher:
         name, stopped = launcher.directory.name, await launcher.stop()
     text = f"{name}: stopped {', '.join(stopped)}" if stopped else f"{name}: already stopped"
-    emit(asked, {"cluster": name, "stopped": stopped}, stopped, lambda: text)
+    emit(options, {"cluster": name, "stopped": stopped}, stopped, lambda: text)
 
 
 @app.command()
 async def start(
-    asked: Invocation, cluster_name: Name = None, wait: Wait = True, moved: Moved = False
+    options: GlobalOptions, cluster_name: Name = None, wait: Wait = True, moved: Moved = False
 ) -> None:
     """Start all nodes that are down, and resume paused ones.
 
@@ -255,13 +255,13 @@ async def start(
       raftctl cluster start
       raftctl cluster start test --timeout 2m
     """
-    with launching(asked, moved=moved) as launcher:
-        await _report(asked, launcher, launcher.start(wait=wait))
+    with launching(options, moved=moved) as launcher:
+        await _report(options, launcher, launcher.start(wait=wait))
 
 
 @app.command()
 async def restart(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     cluster_name: Name = None,
     rolling: Annotated[
@@ -298,10 +298,10 @@ async def restart(
         log_format=log_format,
         raftd=raftd,
     )
-    with launching(asked) as launcher:
-        around = partial(drained, asked, client, launcher.directory) if drain else nullcontext
+    with launching(options) as launcher:
+        around = partial(drained, options, client, launcher.directory) if drain else nullcontext
         restarting = launcher.restart_in_turn(change, around) if rolling else launcher.restart(change)
-        await _report(asked, launcher, restarting)
+        await _report(options, launcher, restarting)
 
 
 app.command("list")(listing.list_)
@@ -310,7 +310,7 @@ app.command()(listing.info)
 
 @app.command()
 async def use(
-    asked: Invocation,
+    options: GlobalOptions,
     cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="A local cluster, or a join file.")],
 ) -> None:
     """Choose the default cluster.
@@ -320,7 +320,7 @@ async def use(
       raftctl cluster use anna.join
     """
     if is_path(cluster_name):
-        asked.cluster = None  # otherwise, suggestions would contain `-c FILE`
+        options.cluster = None  # otherwise, suggestions would contain `-c FILE`
         chosen = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
         if join_file.read(Path(chosen)).role == join_file.WORKER:
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
@@ -334,15 +334,15 @@ async def use(
         done = f"commands now use {chosen}"
     else:
         done = f"{chosen} is chosen, but commands in this shell still use {meant}, because {variable} is set"
-    emit(asked, {"cluster": chosen}, [chosen], lambda: done)
+    emit(options, {"cluster": chosen}, [chosen], lambda: done)
     if meant != chosen:
-        say(asked, f"try: unset {variable}")
+        say(options, f"try: unset {variable}")
 
 
 app.command()(conditions.wait)
 
 
-async def _report(asked: Invocation, launcher: Launcher, start: Awaitable[Outcome]) -> None:
+async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[Outcome]) -> None:
     """Wait for a start, and print what was started. Raises Degraded if nodes did not start."""
     began_s = time.monotonic()
     outcome = await start
@@ -358,7 +358,7 @@ async def _report(asked: Invocation, launcher: Launcher, start: Awaitable[Outcom
     else:
         done = "started nothing" if outcome.failures else f"already running, {size}"
     for warning in _warnings(record, outcome):
-        say(asked, f"warning: {warning}")
+        say(options, f"warning: {warning}")
     value = {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,
@@ -373,7 +373,7 @@ async def _report(asked: Invocation, launcher: Launcher, start: Awaitable[Outcom
     lines = [f"{directory.name}: {done}" + (f", {outcome.leader} leads" if outcome.leader else "")]
     if record.options.metrics:
         lines += [f"metrics of {node.name}: http://{metrics_address(node)}/metrics" for node in record.nodes]
-    emit(asked, value, record.names, lambda: "\n".join(lines))
+    emit(options, value, record.names, lambda: "\n".join(lines))
     if outcome.failures:
         raise Degraded(record, outcome.failures)
 

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
-from raftctl.client.polling import Wait
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.routing.polling import Poller
 from raftctl.commands.cluster.local import Name
 from raftctl.errors import UsageError
 
@@ -19,7 +19,7 @@ ANSWER_S = 1.0
 
 
 async def wait(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     cluster_name: Name = None,
     for_: Annotated[
@@ -42,15 +42,15 @@ async def wait(
         seen[:] = [await client.cluster_view(timeout_s=ANSWER_S)]
         return CONDITIONS[for_](seen[0])
 
-    timeout_s = asked.timeout_s(TIMEOUT_S)
+    timeout_s = options.timeout_s(TIMEOUT_S)
     try:
-        with progress(asked) as show:
-            await Wait(timeout_s, lambda lack: show(f"waiting: {lack}")).until(lacks)
+        with progress(options) as show:
+            await Poller(timeout_s, lambda lack: show(f"waiting: {lack}")).until(lacks)
     except WaitTimedOut as late:
         problem = late.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
         raise WaitTimedOut(problem, "raftctl status, or a longer --timeout") from None
     status = seen[0].status
-    cluster = asked.cluster_name() if asked.address is None else status.cluster_id
+    cluster = options.cluster_name() if options.address is None else status.cluster_id
     found = {
         "cluster": cluster,
         "condition": for_,
@@ -58,7 +58,7 @@ async def wait(
         "pending": status.pending,
         "running": status.running,
     }
-    emit(asked, found, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
+    emit(options, found, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
 
 
 def _lacks_leader(view: ClusterView) -> str:

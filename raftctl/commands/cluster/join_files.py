@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.cli import interrupts
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, say
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError, Unauthenticated
@@ -19,10 +19,10 @@ from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.request import ALLOW_NONE, check_kinds
-from raftctl.discovery.choice import check_cluster_name
+from raftctl.cluster.up_options import ALLOW_NONE, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.target import check_cluster_name
 from raftctl.errors import UsageError, naming_file
 from raftd.security import join_file
 
@@ -38,7 +38,7 @@ Invited = Annotated[str, typer.Argument(metavar="NAME", help="The name of the in
 
 
 async def prepare(
-    asked: Invocation,
+    options: GlobalOptions,
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the new cluster.")],
     addresses: Annotated[list[str], typer.Argument(metavar="HOST:PORT", help="The address of each member.")],
     allow: AllowOnly = None,
@@ -60,7 +60,7 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     check_cluster_name(name)
-    kinds, backup = _allowed(allow), checked_backup(asked, from_, elsewhere=True, accept_loss=accept_loss)
+    kinds, backup = _allowed(allow), checked_backup(options, from_, elsewhere=True, accept_loss=accept_loss)
     written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
     files, members = list(written), list(written.values())
     rows = [
@@ -68,20 +68,20 @@ async def prepare(
         for member, address, file in zip(members, addresses, files, strict=True)
     ]
     emit(
-        asked,
+        options,
         {"cluster": name, "cluster_id": members[0].cluster_id, "members": rows},
         map(str, files),
         lambda: "\n".join(f"{row['file']}  for the machine at {row['address']}" for row in rows),
     )
-    if not asked.machine:
-        say(asked, "each node uses its port and the next one; a firewall must let both through")
+    if not options.machine:
+        say(options, "each node uses its port and the next one; a firewall must let both through")
         beside = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
-        say(asked, f"try: copy each file to its machine{beside}, and run there: {command}")
+        say(options, f"try: copy each file to its machine{beside}, and run there: {command}")
 
 
 def checked_backup(
-    asked: Invocation, path: Path | None, *, elsewhere: bool, accept_loss: bool
+    options: GlobalOptions, path: Path | None, *, elsewhere: bool, accept_loss: bool
 ) -> Backup | None:
     """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
 
@@ -100,10 +100,10 @@ def checked_backup(
     with interrupts.raising():
         found = check_restorable(path, accept_loss=accept_loss)
     if found.lost_task_count:
-        say(asked, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks")
+        say(options, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks")
     if elsewhere and found.one_machine and found.about.pending + found.about.running:
         say(
-            asked,
+            options,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
             "cancel them, and submit them again",
         )
@@ -111,7 +111,7 @@ def checked_backup(
 
 
 async def invite(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     name: Invited,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
@@ -138,7 +138,7 @@ async def invite(
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
     join_files.check_new([file], force=force)
-    own = join_file.read(used_file(asked))
+    own = join_file.read(used_file(options))
     membership = await client.admin.members()
     token = await client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
@@ -151,18 +151,18 @@ async def invite(
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     until = f"for {format_duration(duration_ms)}" if duration_ms else f"until raftctl cluster uninvite {name}"
     emit(
-        asked,
+        options,
         {"name": name, "role": role, "expires_in_ms": duration_ms or None, "file": str(file)},
         [str(file)],
         lambda: f"{file}  for {owner}, valid {until}",
     )
-    if not asked.machine:
-        say(asked, f"try: {content.command(str(file))}")
+    if not options.machine:
+        say(options, f"try: {content.command(str(file))}")
 
 
-def used_file(asked: Invocation) -> Path:
+def used_file(options: GlobalOptions) -> Path:
     """Return the join file with which a command line reaches its cluster. Raises UsageError in a task."""
-    endpoints = find_endpoints(asked.cluster, asked.address)
+    endpoints = find_endpoints(options.cluster, options.address)
     if endpoints.join_file:
         return Path(endpoints.join_file)
     if not endpoints.cluster:
@@ -177,7 +177,7 @@ def member_words(membership: Membership) -> tuple[str, ...]:
 
 
 async def uninvite(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     name: Invited,
     now: Annotated[bool, typer.Option("--now", help="Lock out its workers at once.")] = False,
@@ -199,26 +199,26 @@ async def uninvite(
         fate = "are locked out" if now else "end after their running tasks"
         listed = (f"{worker} ({count} running)" if count else worker for worker, count in workers.items())
         text += f"; these workers {fate}: {', '.join(listed)}"
-    emit(asked, {"name": name, "workers": list(workers)}, [name], lambda: text)
+    emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
-        say(asked, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
+        say(options, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
     if now and workers:
-        await note_schedules_from(asked, client, workers)
+        await note_schedules_from(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
         ended = [
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
         ]
         if ended:
-            say(asked, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
+            say(options, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
         if not workers and [task async for task in unfinished]:
             listing = f"raftctl -q task list --owner {name} --state pending --state running"
-            say(asked, f"note: the tasks of {name} are not cancelled")
-            say(asked, f"to cancel them: raftctl cancel $({listing})")
+            say(options, f"note: the tasks of {name} are not cancelled")
+            say(options, f"to cancel them: raftctl cancel $({listing})")
 
 
-async def note_schedules_from(asked: Invocation, client: AsyncClient, nodes: Collection[str]) -> None:
+async def note_schedules_from(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
     """List the schedules that attempts on these nodes have submitted. A hostile node may have done that itself.
 
     Call this after the nodes are locked out, so that they cannot add any more.
@@ -227,10 +227,10 @@ async def note_schedules_from(asked: Invocation, client: AsyncClient, nodes: Col
         found = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
     except RaftdError as error:  # the nodes are gone all the same, so the command has not failed
         say(
-            asked,
+            options,
             f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
         )
-        say(asked, "to look for submitted_on later: raftctl task list --state scheduled -o json")
+        say(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
         return
     ids = []
     for task in found:
@@ -238,14 +238,14 @@ async def note_schedules_from(asked: Invocation, client: AsyncClient, nodes: Col
             ids.append(task.task_id)
             source = f"{one.submitted_by} on {one.submitted_on}"
             say(
-                asked,
+                options,
                 f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
             )
     if ids:
-        say(asked, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
+        say(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
 
 
-async def invitations(asked: Invocation, client: AsyncClient) -> None:
+async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
     """List the invitations that are valid or still have workers.
 
     Examples:
@@ -273,7 +273,7 @@ async def invitations(asked: Invocation, client: AsyncClient) -> None:
         }
         for one in found
     ]
-    emit(asked, rows, [one.name for one in found], draw)
+    emit(options, rows, [one.name for one in found], draw)
 
 
 def _allowed(kinds: Sequence[str] | None) -> Sequence[str] | None:

@@ -7,10 +7,10 @@ import typer
 from msgspec.structs import replace
 
 from raftctl.cli import interrupts
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress, say
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.polling import Wait
+from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
 from raftctl.cluster.launcher import Launcher
 from raftctl.commands.cluster.join_files import member_words, used_file
@@ -25,7 +25,7 @@ STEP_S = 8.0
 """The timeout of one request. The leader waits up to 5 s for a node that hangs, and only then names it."""
 
 
-async def renew_key(asked: Invocation, client: AsyncClient) -> None:
+async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     """Replace the secrets that a removed member still has.
 
     These are the key that signs certificates, and the cluster's token. Tasks continue to run. The command waits for all
@@ -43,20 +43,20 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
         step = await client.admin.renew_key(stored, timeout_s=STEP_S)
         if client.cluster:  # copy the members' files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).look()
-        stored = _store(asked, client, step.certificates)
+        stored = _store(options, client, step.certificates)
         if step.ended:
             return ""
         if not step.missing and stored != step.certificates:
             raise CliError(
-                f"{used_file(asked)} is a copy of a member's file, and stops working with the next step",
+                f"{used_file(options)} is a copy of a member's file, and stops working with the next step",
                 "continue on a member with its own file, or with the file that this writes: "
                 "raftctl cluster invite NAME --role operator",
             )
         waiting = "".join(f"; waiting for {name}: {why}" for name, why in step.missing.items())
         return f"the old key is still accepted{waiting}"
 
-    with progress(asked) as show:
-        await Wait(asked.timeout_s(TIMEOUT_S), show).until(lacks, pause_s=PAUSE_S)
+    with progress(options) as show:
+        await Poller(options.timeout_s(TIMEOUT_S), show).until(lacks, pause_s=PAUSE_S)
     # The removed machine may have added a member or an invitation before the end, so show all of them.
     members = {one.name: one.address for one in (await client.admin.members()).members}
     invitations = await client.admin.invitations()  # several can have the same name
@@ -66,20 +66,20 @@ async def renew_key(asked: Invocation, client: AsyncClient) -> None:
         *(f"  member {name} at {address}" for name, address in members.items()),
         *(f"  invitation {one.name} ({one.role}), {one.state}" for one in invitations),
     )
-    emit(asked, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
-    if not asked.machine:
-        say(asked, "copies of members' files do not work any more: copy them again")
-        say(asked, "files of persons and workers have only the old key, but connected workers stay")
-        say(asked, "try: raftctl cluster update-file FILE...")
+    emit(options, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
+    if not options.machine:
+        say(options, "copies of members' files do not work any more: copy them again")
+        say(options, "files of persons and workers have only the old key, but connected workers stay")
+        say(options, "try: raftctl cluster update-file FILE...")
 
 
-def _store(asked: Invocation, client: AsyncClient, certificates: str) -> str:
+def _store(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
     """Write the certificates to the join files that no member writes. Return those in the file of this command."""
     if client.cluster:
         directory = ClusterDirectory(client.cluster)
-        with interrupts.raising(), exclusive(directory.name, asked.timeout_s()):
+        with interrupts.raising(), exclusive(directory.name, options.timeout_s()):
             join_files.refresh_invitation(directory, directory.require())
-    path = used_file(asked)
+    path = used_file(options)
     own = join_file.read(path)
     if own.role == join_file.MEMBER or own.signing_certificates == certificates:
         return own.signing_certificates
@@ -89,7 +89,7 @@ def _store(asked: Invocation, client: AsyncClient, certificates: str) -> str:
 
 
 async def update_file(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     files: Annotated[list[Path], typer.Argument(metavar="FILE", help="Join files of persons or workers.")],
 ) -> None:
@@ -100,7 +100,7 @@ async def update_file(
     Examples:
       raftctl cluster update-file anna.join farm.join
     """
-    own, found = join_file.read(used_file(asked)), await client.admin.members()
+    own, found = join_file.read(used_file(options)), await client.admin.members()
     contents = {path: join_file.read(path) for path in files}
     for path, one in contents.items():
         if one.role == join_file.MEMBER or one.cluster_id != own.cluster_id:
@@ -112,4 +112,4 @@ async def update_file(
         with naming_file(path):
             join_file.write(path, updated, replace=True)
     names = [str(path) for path in contents]
-    emit(asked, {"files": names}, names, lambda: f"updated {', '.join(names)}")
+    emit(options, {"files": names}, names, lambda: f"updated {', '.join(names)}")

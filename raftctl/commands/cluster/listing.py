@@ -4,20 +4,20 @@ import asyncio
 from typing import Any
 
 from raftctl import views
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing.survey import leading
+from raftctl.client.routing.probe import leading
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
-from raftctl.discovery.choice import chosen_address, default_cluster
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
+from raftctl.discovery.target import chosen_address, default_cluster
 
 
-async def list_(asked: Invocation) -> None:
+async def list_(options: GlobalOptions) -> None:
     """List the local clusters of this user.
 
     Examples:
@@ -41,23 +41,23 @@ async def list_(asked: Invocation) -> None:
             )
         return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
 
-    emit(asked, rows, [row["name"] for row in rows], draw)
+    emit(options, rows, [row["name"] for row in rows], draw)
 
 
-async def info(asked: Invocation, client: AsyncClient, cluster_name: Name = None) -> None:
+async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name = None) -> None:
     """Show the nodes of a local cluster, their addresses and files.
 
     Examples:
       raftctl cluster info
       raftctl cluster info test -o json
     """
-    found = await _info(ClusterDirectory(asked.cluster_name()), client)
+    found = await _info(ClusterDirectory(options.cluster_name()), client)
 
     def draw() -> str:
-        options = ", ".join(f"{key} {_plain(value)}" for key, value in found["options"].items())
+        node_options = ", ".join(f"{key} {_plain(value)}" for key, value in found["options"].items())
         lines = [
             f"{found['cluster']}  {found['state']}  leader {found['leader'] or 'none'}  id {found['cluster_id']}",
-            f"  created {found['created_at']}  {options}",
+            f"  created {found['created_at']}  {node_options}",
             f"  files {found['directory']}",
             *(
                 f"  {node['id']}  {node['address']}  {node['state']}"
@@ -68,7 +68,7 @@ async def info(asked: Invocation, client: AsyncClient, cluster_name: Name = None
         ]
         return "\n".join(lines)
 
-    emit(asked, found, [found["cluster"]], draw)
+    emit(options, found, [found["cluster"]], draw)
 
 
 async def _list_row(name: str) -> dict[str, Any]:

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.hint_validation import command_line
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import print_error, progress, say
-from raftctl.cli.parsing import command_line
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -29,21 +29,21 @@ Moved = Annotated[
 ]
 
 
-def local_directory(asked: Invocation) -> ClusterDirectory:
+def local_directory(options: GlobalOptions) -> ClusterDirectory:
     """Return the directory of the local cluster that a command is going to change.
 
     Raises:
         UsageError: the command line means addresses instead.
         CliError: the cluster runs on another machine or in another container.
     """
-    directory = ClusterDirectory(asked.cluster_name())
+    directory = ClusterDirectory(options.cluster_name())
     directory.check_here(directory.processes())
     return directory
 
 
 @contextmanager
 def launching(
-    asked: Invocation, timeout_s: float = TIMEOUT_S, *, moved: bool = False, again: str = ""
+    options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, again: str = ""
 ) -> Iterator[Launcher]:
     """Yield the launcher of the local cluster, and show its progress. Raises the errors of `local_directory`.
 
@@ -53,16 +53,20 @@ def launching(
         timeout_s: the default of ``--timeout``.
         again: the command that continues, if it is not the one that was typed.
     """
-    directory = local_directory(asked)
+    directory = local_directory(options)
     try:
-        with progress(asked) as show:
+        with progress(options) as show:
             yield Launcher(
-                directory, asked.timeout_s(timeout_s), show, lambda text: say(asked, f"note: {text}"), moved
+                directory,
+                options.timeout_s(timeout_s),
+                show,
+                lambda text: say(options, f"note: {text}"),
+                moved,
             )
     except StartFailed as failure:
         for one in [one for one in failure.failures if one.log_lines][:SHOWN_LOGS]:
             print_error("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        say(asked, f"interrupted; to go on: {again or command_line(asked.words)}")
+        say(options, f"interrupted; to go on: {again or command_line(options.words)}")
         raise

@@ -10,7 +10,7 @@ import typer
 
 from raftctl.base.durations import iso
 from raftctl.cli import interrupts
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, say
 from raftctl.cluster.spawn import raftd
 from raftctl.commands.cluster.local import Name, launching
@@ -23,7 +23,7 @@ from raftd.base.last_error import LastError
 
 
 async def recover(
-    asked: Invocation,
+    options: GlobalOptions,
     cluster_name: Name = None,
     *,
     lost: Annotated[
@@ -55,7 +55,7 @@ async def recover(
       raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
       raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
-    with launching(asked) as launcher:
+    with launching(options) as launcher:
         directory = launcher.directory
         record = directory.require()
         if record.on_hosts:
@@ -73,9 +73,9 @@ async def recover(
             raise _error(code, stdout, stderr)
     found = json.loads(stdout)
     found["last_at"] = iso(found.pop("last_date_ms"))
-    emit(asked, found, [] if dry_run else [str(into)], lambda: found["text"])
+    emit(options, found, [] if dry_run else [str(into)], lambda: found["text"])
     if not dry_run:
-        say(asked, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
+        say(options, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
 
 
 def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]) -> list[str]:

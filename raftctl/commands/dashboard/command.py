@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.cluster import cuts
+from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotStarted
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
@@ -23,7 +23,7 @@ from raftctl.errors import UsageError
 if TYPE_CHECKING:
     from raftctl.dashboard.server import NodeAction
 
-app = Commands()
+app = CommandGroup()
 
 START_TIMEOUT_S = 30.0
 
@@ -49,7 +49,7 @@ _URL = re.compile(
 
 @app.command()
 async def dashboard(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     port: PortOption = None,
     open_: OpenOption = False,
@@ -73,11 +73,11 @@ async def dashboard(
     from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
     await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
-    record = ClusterDirectory(asked.cluster_name()).read() if asked.address is None else None
-    actions = {} if record is None else _node_actions(asked, can_cut=record.options.fault_injection)
+    record = ClusterDirectory(options.cluster_name()).read() if options.address is None else None
+    actions = {} if record is None else _node_actions(options, can_cut=record.options.fault_injection)
     is_slow = record is not None and record.options.slow
     pages = Dashboard(client, client.heading or client.title, actions, is_slow=is_slow)
-    await serve_page(asked, port, partial(pages.app, url=url), before_token="/#", opens=open_, url=url)
+    await serve_page(options, port, partial(pages.app, url=url), before_token="/#", opens=open_, url=url)
 
 
 def _as_browsers_write(url: str) -> str:
@@ -95,9 +95,9 @@ def _as_browsers_write(url: str) -> str:
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 
 
-def _node_actions(asked: Invocation, *, can_cut: bool) -> Mapping[str, NodeAction]:
+def _node_actions(options: GlobalOptions, *, can_cut: bool) -> Mapping[str, NodeAction]:
     """Return what the page can do to the nodes that this machine runs, and with `can_cut` to their connections."""
-    launcher = Launcher(ClusterDirectory(asked.cluster_name()), START_TIMEOUT_S)
+    launcher = Launcher(ClusterDirectory(options.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
 
     async def send(number: int, name: str) -> None:
@@ -107,15 +107,15 @@ def _node_actions(asked: Invocation, *, can_cut: bool) -> Mapping[str, NodeActio
         if failures := (await launcher.start_nodes([name])).failures:
             raise NotStarted(failures)
 
-    def around(name: str) -> set[cuts.Pair]:
+    def around(name: str) -> set[partitions.Pair]:
         now = directory.require()
-        return cuts.around([now.node(name).name], now.names)
+        return partitions.around([now.node(name).name], now.names)
 
     async def isolate(name: str) -> None:
-        cuts.write(directory, add=around(name))
+        partitions.write(directory, add=around(name))
 
     async def heal(name: str) -> None:
-        cuts.write(directory, remove=around(name))
+        partitions.write(directory, remove=around(name))
 
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
     actions: dict[str, NodeAction] = {word: partial(send, number) for word, number in signals.items()}

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside
 from raftctl.errors import CliError, naming_file
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def check_packages() -> None:
 
 
 async def serve_page(
-    asked: Invocation,
+    options: GlobalOptions,
     port: int | None,
     make_app: Callable[[int, str], Access],
     *,
@@ -71,9 +71,9 @@ async def serve_page(
         actual_port, token = listening.getsockname()[1], secrets.token_urlsafe(16)
         own = f"http://127.0.0.1:{actual_port}"
         address = f"{url or own}{before_token}{token}"
-        output.emit(asked, {"address": address}, [address], lambda: address)
+        output.emit(options, {"address": address}, [address], lambda: address)
         where = f". It must lead to {own}" if url else " on this machine"
-        output.say(asked, f"Open this address in a browser{where}. Ctrl-C ends the page.")
+        output.say(options, f"Open this address in a browser{where}. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
         async with alongside(_open(address, app.is_used)) if opens else nullcontext():
             await serve(app, listening)

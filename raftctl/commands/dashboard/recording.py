@@ -13,17 +13,17 @@ import typer
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.text import printable
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import caught_signals
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import caught_signals
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
 from raftctl.dashboard.feed import Feed
-from raftctl.dashboard.one_file import recorded_page
 from raftctl.dashboard.recording import read_messages, write_messages
+from raftctl.dashboard.standalone import recorded_page
 from raftctl.errors import UsageError, naming_file
 
-app = Commands()
+app = CommandGroup()
 
 LAST_MESSAGES_S = 1.0
 """Messages can be this much later than what they report. So the recording goes on for this long after Ctrl-C."""
@@ -31,7 +31,7 @@ LAST_MESSAGES_S = 1.0
 
 @app.command()
 async def record(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The new file. It is compressed with gzip.")],
     for_: Annotated[
@@ -53,7 +53,7 @@ async def record(
     length_s = None if for_ is None else parse_duration_ms(for_) / 1000
     await client.admin.members()  # a wrong cluster or token is an error of this command
     with caught_signals() as signals, naming_file(file), _create(file) as written:
-        output.say(asked, f"Recording to {printable(str(file))}. Ctrl-C ends it.")
+        output.say(options, f"Recording to {printable(str(file))}. Ctrl-C ends it.")
         feed = Feed(client, client.heading or client.title)
         writing = asyncio.create_task(write_messages(feed.messages(), written))
         stopping = asyncio.create_task(signals.get())
@@ -65,12 +65,14 @@ async def record(
         if not writing.cancelled():
             writing.result()  # it ends by itself only with an error
         size_bytes = written.tell()
-    _print_complete(asked, file, size_bytes)
+    _print_complete(options, file, size_bytes)
 
 
-def _print_complete(asked: Invocation, path: Path, size_bytes: int) -> None:
+def _print_complete(options: GlobalOptions, path: Path, size_bytes: int) -> None:
     value = {"file": str(path), "size_bytes": size_bytes}
-    output.emit(asked, value, [str(path)], lambda: f"{printable(str(path))} is complete: {size_bytes} bytes")
+    output.emit(
+        options, value, [str(path)], lambda: f"{printable(str(path))} is complete: {size_bytes} bytes"
+    )
 
 
 def _create(path: Path) -> BinaryIO:
@@ -80,7 +82,7 @@ def _create(path: Path) -> BinaryIO:
 
 @app.command()
 async def replay(
-    asked: Invocation,
+    options: GlobalOptions,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The recording.")],
     port: PortOption = None,
     open_: OpenOption = False,
@@ -98,17 +100,17 @@ async def replay(
       raftctl replay monday.gz --open
       raftctl replay monday.gz --html monday.html
     """
-    messages = read_messages(file, lambda warning: output.say(asked, printable(warning)))
+    messages = read_messages(file, lambda warning: output.say(options, printable(warning)))
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
         page = recorded_page(messages)
         with naming_file(html), _create(html) as written:
             size_bytes = written.write(page.encode())
-        _print_complete(asked, html, size_bytes)
+        _print_complete(options, html, size_bytes)
         return
     check_packages()
     from raftctl.dashboard.server import recording_app  # needs the packages that were just checked
 
     page = recorded_page(messages)
-    await serve_page(asked, port, partial(recording_app, page), before_token="/page/", opens=open_)
+    await serve_page(options, port, partial(recording_app, page), before_token="/page/", opens=open_)

@@ -7,23 +7,23 @@ from typing import Annotated
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.cluster import cuts
-from raftctl.cluster.cuts import Pair
+from raftctl.cluster import partitions
 from raftctl.cluster.membership import ANSWER_S, answer_of
+from raftctl.cluster.partitions import Pair
 from raftctl.commands.cluster.local import local_directory
 from raftctl.commands.node.names import Nodes, check_leader_is_meant, local_name, local_names
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.errors import CliError, UsageError
 
-app = Commands(help="Cut connections between nodes, and heal them.")
+app = CommandGroup(help="Cut connections between nodes, and heal them.")
 
 
 @app.command()
 async def partition(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     groups: Annotated[
         list[str], typer.Argument(metavar="GROUP", help="Nodes separated by commas, like n1,n2.")
@@ -37,14 +37,14 @@ async def partition(
       raftctl partition n1,n2
       raftctl partition n1,n2 n3,n4,n5
     """
-    directory = local_directory(asked)
+    directory = local_directory(options)
     record = directory.require()
-    chosen = [await local_names(asked, client, record, [group]) for group in groups]
-    await _add_cuts(asked, client, directory, cuts.partition(chosen, record.names), clear=True)
+    chosen = [await local_names(options, client, record, [group]) for group in groups]
+    await _add_cuts(options, client, directory, partitions.partition(chosen, record.names), clear=True)
 
 
 @app.command()
-async def isolate(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Cut each of these nodes off from all other nodes.
 
     Earlier cuts stay.
@@ -53,15 +53,15 @@ async def isolate(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
       raftctl isolate n3
       raftctl isolate leader
     """
-    directory = local_directory(asked)
+    directory = local_directory(options)
     record = directory.require()
-    chosen = await local_names(asked, client, record, nodes)
-    await _add_cuts(asked, client, directory, cuts.around(chosen, record.names))
+    chosen = await local_names(options, client, record, nodes)
+    await _add_cuts(options, client, directory, partitions.around(chosen, record.names))
 
 
 @app.command()
 async def cut(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     sender: Annotated[str, typer.Argument(metavar="FROM", help="The node whose messages are dropped.")],
     receiver: Annotated[str, typer.Argument(metavar="TO", help="The node that does not get these messages.")],
@@ -74,16 +74,16 @@ async def cut(
       raftctl chaos cut n1 n2
       raftctl chaos cut leader n3
     """
-    directory = local_directory(asked)
-    one, other = [await local_name(asked, client, directory.require(), word) for word in (sender, receiver)]
+    directory = local_directory(options)
+    one, other = [await local_name(options, client, directory.require(), word) for word in (sender, receiver)]
     if one == other:
         raise UsageError(f"{one} cannot be cut off from itself", "raftctl chaos cut n1 n2")
-    await _add_cuts(asked, client, directory, [(one, other)])
+    await _add_cuts(options, client, directory, [(one, other)])
 
 
 @app.command()
 async def heal(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     nodes: Annotated[
         list[str] | None,
@@ -96,20 +96,20 @@ async def heal(
       raftctl heal
       raftctl heal n3
     """
-    directory = local_directory(asked)
+    directory = local_directory(options)
     record = directory.require()
-    chosen = await local_names(asked, client, record, nodes or [])
+    chosen = await local_names(options, client, record, nodes or [])
     try:
         before = _active_cuts(directory)
     except BrokenState:
         before = []  # `heal` without nodes replaces the damaged file
-    check_leader_is_meant(nodes or [], cuts.isolated(before, record.names), "cut off", "heal", chosen)
-    cuts.write(directory, remove=cuts.around(chosen, record.names), clear=not chosen)
-    await _report(asked, client, directory, before)
+    check_leader_is_meant(nodes or [], partitions.isolated(before, record.names), "cut off", "heal", chosen)
+    partitions.write(directory, remove=partitions.around(chosen, record.names), clear=not chosen)
+    await _report(options, client, directory, before)
 
 
 async def _add_cuts(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     directory: ClusterDirectory,
     added: Iterable[Pair],
@@ -125,16 +125,16 @@ async def _add_cuts(
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
         raise CliError(problem, "raftctl cluster restart --fault-injection")
-    cuts.write(directory, add=added, clear=clear)
+    partitions.write(directory, add=added, clear=clear)
     members = {node.name for node in record.members}
-    groups = cuts.sides(directory.read_cuts(), record.names)
+    groups = partitions.sides(directory.read_cuts(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
         output.say(
-            asked,
+            options,
             f"note: no group has a majority of the {len(members)} members, so the cluster accepts nothing now; "
             "to connect them again: raftctl heal",
         )
-    await _report(asked, client, directory)
+    await _report(options, client, directory)
 
 
 def _active_cuts(directory: ClusterDirectory) -> list[Pair]:
@@ -142,19 +142,19 @@ def _active_cuts(directory: ClusterDirectory) -> list[Pair]:
 
 
 async def _report(
-    asked: Invocation, client: AsyncClient, directory: ClusterDirectory, before: Collection[Pair] = ()
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, before: Collection[Pair] = ()
 ) -> None:
     """Print which connections are cut now, and "healed" if one of the cuts in `before` is gone."""
     record, pairs = directory.require(), _active_cuts(directory)
     # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
     running = [node for node in record.nodes if directory.status(node.name).word in ("running", "unknown")]
-    timeout_s = asked.timeout_s(ANSWER_S)
+    timeout_s = options.timeout_s(ANSWER_S)
     answers = await asyncio.gather(
         *(answer_of(client, node.name if node.worker else node.address, timeout_s) for node in running)
     )
     infos = {info.name: info for info in answers if info is not None}
     silent = [name for name in record.names if name not in infos]
-    groups = cuts.sides(pairs, record.names) if pairs else None
+    groups = partitions.sides(pairs, record.names) if pairs else None
     shown = [{"from": sender, "to": receiver} for sender, receiver in pairs]
     nodes = [
         {
@@ -168,7 +168,9 @@ async def _report(
     value = {"cluster": record.name, "cuts": shown, "groups": groups, "nodes": nodes, "silent": silent}
     text = "healed; " if set(before).difference(pairs) else ""
     text += (
-        f"{'partitioned' if groups else 'cut'}: {cuts.in_words(pairs, record.names)}" if pairs else "no cuts"
+        f"{'partitioned' if groups else 'cut'}: {partitions.in_words(pairs, record.names)}"
+        if pairs
+        else "no cuts"
     )
     text += f"  (silent: {', '.join(silent)})" if silent else ""
-    output.emit(asked, value, [f"{sender}->{receiver}" for sender, receiver in pairs], lambda: text)
+    output.emit(options, value, [f"{sender}->{receiver}" for sender, receiver in pairs], lambda: text)

@@ -4,8 +4,8 @@ from typing import Any
 
 from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.reads.cluster_view import LEADER_S, ClusterView
@@ -16,45 +16,45 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
-app = Commands(help="List, add, remove, start, stop and drain nodes.")
+app = CommandGroup(help="List, add, remove, start, stop and drain nodes.")
 
 
 @app.command("list")
-async def list_(asked: Invocation, client: AsyncClient) -> None:
+async def list_(options: GlobalOptions, client: AsyncClient) -> None:
     """List nodes with their role, health and process.
 
     Examples:
       raftctl node list
       raftctl node list -o wide
     """
-    view, rows = await _look(asked, client)
-    wide = asked.format is OutputFormat.WIDE
-    output.emit(asked, list(rows.values()), rows, lambda: views.nodes.table(rows.values(), view, wide=wide))
+    view, rows = await _look(options, client)
+    wide = options.format is OutputFormat.WIDE
+    output.emit(options, list(rows.values()), rows, lambda: views.nodes.table(rows.values(), view, wide=wide))
 
 
 @app.command()
-async def info(asked: Invocation, client: AsyncClient, node: Node) -> None:
+async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
     """Show everything that is known about one node.
 
     Examples:
       raftctl node info n1
       raftctl node info leader -o json
     """
-    _, rows = await _look(asked, client)
+    _, rows = await _look(options, client)
     name = await named(client, node)
     if name not in rows:
         raise CliError(f"there is no node {name!r}", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
-    output.emit(asked, rows[name], [name], lambda: views.nodes.detail(rows[name]))
+    output.emit(options, rows[name], [name], lambda: views.nodes.detail(rows[name]))
 
 
 async def _look(
-    asked: Invocation, client: AsyncClient
+    options: GlobalOptions, client: AsyncClient
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
     """Return the state of the cluster (None if no node of a local cluster answers), and a row for each node."""
-    directory = ClusterDirectory(asked.cluster_name()) if asked.address is None else None
+    directory = ClusterDirectory(options.cluster_name()) if options.address is None else None
     try:
         view = await client.cluster_view(
-            timeout_s=asked.timeout_s(ANSWER_S), leader_timeout_s=asked.timeout_s(LEADER_S)
+            timeout_s=options.timeout_s(ANSWER_S), leader_timeout_s=options.timeout_s(LEADER_S)
         )
     except Unavailable:
         if directory is None:

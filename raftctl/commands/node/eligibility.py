@@ -10,11 +10,11 @@ import typer
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.text import count_of, printable
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.polling import Wait
+from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import all_named, named
 from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -24,11 +24,11 @@ from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LAB
 DRAIN_POLL_S = 0.25
 """The pause between two looks at a draining node. It may take hours, and the leader answers each look."""
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
-async def cordon(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Give nodes no new tasks; running tasks continue.
 
     Examples:
@@ -38,12 +38,12 @@ async def cordon(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
     running = {
         name: await client.admin.set_eligibility(name, "cordoned") for name in await all_named(client, nodes)
     }
-    _report(asked, "cordoned", running)
+    _report(options, "cordoned", running)
 
 
 @app.command()
 async def uncordon(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="NODE", help="A node like n1, or leader.")
@@ -72,14 +72,14 @@ async def uncordon(
     running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
     if every:
         text = f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
-        output.emit(asked, [{"node": name, "eligibility": "ready"} for name in names], names, lambda: text)
+        output.emit(options, [{"node": name, "eligibility": "ready"} for name in names], names, lambda: text)
     else:
-        _report(asked, "ready", running)
+        _report(options, "ready", running)
 
 
 @app.command()
 async def drain(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     nodes: Nodes,
     deadline: Annotated[
@@ -100,21 +100,21 @@ async def drain(
         name: await client.admin.set_eligibility(name, "draining", deadline_ms=deadline_ms) for name in names
     }
     if wait and any(running.values()):
-        timeout_s = asked.timeout_s(math.inf)
+        timeout_s = options.timeout_s(math.inf)
         try:
-            await _until_empty(asked, client, names, timeout_s)
+            await _until_empty(options, client, names, timeout_s)
         except errors.WaitTimedOut:
             raise errors.WaitTimedOut(
                 f"timed out after {timeout_s:g} s; tasks still run on {', '.join(names)}, and the drain continues",
                 f"raftctl node drain {' '.join(names)}",
             ) from None
         running = dict.fromkeys(names, 0)
-    _report(asked, "draining", running)
+    _report(options, "draining", running)
 
 
 @app.command()
 async def declare_dead(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="An unreachable node like n1.")],
 ) -> None:
@@ -130,12 +130,12 @@ async def declare_dead(
     for node in nodes:
         await client.admin.declare_node_dead(node)
     text = f"the tasks of {', '.join(nodes)} can start on other nodes now"
-    output.emit(asked, {"dead": nodes}, nodes, lambda: text)
+    output.emit(options, {"dead": nodes}, nodes, lambda: text)
 
 
 @app.command()
 async def label(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Node,
     labels: Annotated[
@@ -171,12 +171,12 @@ async def label(
     shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a number, but is a name
         shown += f"; it offers {count_of(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
-    output.emit(asked, {"node": name, "labels": after}, [name], lambda: f"{name}: {printable(shown)}")
+    output.emit(options, {"node": name, "labels": after}, [name], lambda: f"{name}: {printable(shown)}")
 
 
 @asynccontextmanager
 async def drained(
-    asked: Invocation, client: AsyncClient, directory: ClusterDirectory, name: str
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, name: str
 ) -> AsyncIterator[None]:
     """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
     # If this command is killed, the file tells the next one that no operator has drained the node.
@@ -188,7 +188,7 @@ async def drained(
         if was_ready:
             note.touch()
             await client.admin.set_eligibility(name, "draining")
-        await _until_empty(asked, client, [name], math.inf)
+        await _until_empty(options, client, [name], math.inf)
         yield
     finally:
         if was_ready:
@@ -197,7 +197,7 @@ async def drained(
 
 
 async def _until_empty(
-    asked: Invocation, client: AsyncClient, names: Sequence[str], timeout_s: float
+    options: GlobalOptions, client: AsyncClient, names: Sequence[str], timeout_s: float
 ) -> None:
     """Wait until no task runs on these nodes or is reserved there. Print how many are left when that changes."""
     before = ""
@@ -206,21 +206,21 @@ async def _until_empty(
         nonlocal before
         try:
             status = await client.status(recent_count=0)
-        except errors.Unavailable as error:  # `Wait` would try again, and without --timeout forever
+        except errors.Unavailable as error:  # `Poller` would try again, and without --timeout forever
             raise CliError(error.message, error.try_, error.exit_code) from error
         left = {row.name: row.reserved for row in status.nodes if row.name in names}
         for name in left:  # count tasks, not slots: one task may occupy several
             left[name] += len({row.task_id for row in status.executing if row.node == name})
         text = ", ".join(f"{name}: {count} left" for name, count in left.items() if count)
         if text and before not in ("", text):
-            output.say(asked, text)
+            output.say(options, text)
         before = text
         return text
 
-    await Wait(timeout_s).until(lacks, pause_s=DRAIN_POLL_S)
+    await Poller(timeout_s).until(lacks, pause_s=DRAIN_POLL_S)
 
 
-def _report(asked: Invocation, eligibility: str, running: dict[str, int]) -> None:
+def _report(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:
     """Print the new eligibility of nodes. `running` says how many tasks still run on each of them."""
 
     def line(name: str, count: int) -> str:
@@ -234,4 +234,4 @@ def _report(asked: Invocation, eligibility: str, running: dict[str, int]) -> Non
 
     values = [{"node": name, "eligibility": eligibility, "running": count} for name, count in running.items()]
     text = "\n".join(line(name, count) for name, count in running.items())
-    output.emit(asked, output.one_or_all(values), running, lambda: text)
+    output.emit(options, output.one_or_all(values), running, lambda: text)

@@ -8,8 +8,8 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import show_log
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.node.names import Node, local_name
@@ -17,12 +17,12 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 
 FOLLOW_POLL_S = 0.1
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def logs(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Node,
     follow: Annotated[
@@ -40,9 +40,9 @@ async def logs(
       raftctl node logs n1
       raftctl node logs leader -n 100
     """
-    directory = ClusterDirectory(asked.cluster_name())
+    directory = ClusterDirectory(options.cluster_name())
     record = directory.require()
-    name = await local_name(asked, client, record, node)
+    name = await local_name(options, client, record, node)
     if record.on_hosts:
         from raftctl.cluster.hosts import Hosts  # slow to import
 

@@ -19,13 +19,13 @@ import msgspec
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
-from raftctl.cli.parsing import command_line
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.hint_validation import command_line
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
-from raftctl.client.polling import Wait
+from raftctl.client.routing.polling import Poller
 from raftctl.cluster import membership
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import HostsFailed
@@ -59,12 +59,12 @@ At = Annotated[
     ),
 ]
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def add(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="A new name, like n4. [default: the next number]")
@@ -102,18 +102,18 @@ async def add(
     if force and replaced is None:
         raise UsageError("--force needs --replace", "leave out --force")
     words = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
-    _check_new_node(asked, name, at, words)
+    _check_new_node(options, name, at, words)
     if worker:
-        await _add_worker(asked, client, name or "")
+        await _add_worker(options, client, name or "")
     else:
         await _add_member(
-            asked, client, name or "", at, replaced, learner=learner, force=force, keep_data=keep_data
+            options, client, name or "", at, replaced, learner=learner, force=force, keep_data=keep_data
         )
 
 
 @app.command()
 async def replace(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     old: Annotated[
         str, typer.Argument(metavar="OLD", help="The node to remove: a name, or the word 'leader'.")
@@ -137,11 +137,11 @@ async def replace(
       raftctl node replace n2 n7
       raftctl node replace m2 m2
     """
-    await add(asked, client, new, replaced=old, at=at, force=force, keep_data=keep_data)
+    await add(options, client, new, replaced=old, at=at, force=force, keep_data=keep_data)
 
 
 @app.command()
-async def promote(asked: Invocation, client: AsyncClient, node: Node) -> None:
+async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
     """Make a learner a voter when it has caught up.
 
     Examples:
@@ -152,17 +152,17 @@ async def promote(asked: Invocation, client: AsyncClient, node: Node) -> None:
     await membership.check_member(client, members, name)
     promoted = [name] if membership.why_no_vote(members, name) else []
     if promoted:
-        with _changing(asked, f"node promote {name}") as (_, wait):
+        with _changing(options, f"node promote {name}") as (_, wait):
             members = await membership.promote_member(client, wait, name)
     value = {"cluster": client.cluster, "promoted": promoted, "voters": _voters(members)}
     text = f"{name} is a voter now; {_voters_text(members)}" if promoted else f"{name} is already a voter"
-    output.emit(asked, value, [name], lambda: text)
-    _note_even_voters(asked, members)
+    output.emit(options, value, [name], lambda: text)
+    _note_even_voters(options, members)
 
 
 @app.command()
 async def remove(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     node: Node,
     force: Annotated[
@@ -183,16 +183,16 @@ async def remove(
       raftctl node remove n2
       raftctl node remove n2 --keep-data
     """
-    local_nodes = _local_nodes(asked)
+    local_nodes = _local_nodes(options)
     name, members = await membership.named(client, node), await client.admin.members()
     local = local_nodes.get(name)
     is_worker = local.worker if local else await membership.is_worker(client, name)
     if not local and not is_worker:
         await membership.check_member(client, members, name)
     words = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
-    with _changing(asked, words) as (launcher, wait):
+    with _changing(options, words) as (launcher, wait):
         if not is_worker:
-            wake = find_endpoints(asked.cluster, asked.address).wake
+            wake = find_endpoints(options.cluster, options.address).wake
             members = await membership.remove_member(client, wait, name, force=force, wake=wake)
         else:
             if not members.leads and not force:
@@ -203,10 +203,10 @@ async def remove(
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.answer_of(client, name)):
-                advice = f"stop raftd there, then {_command(asked, words)}; or lock it out with --force"
+                advice = f"stop raftd there, then {_command(options, words)}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
             if force:
-                await _lock_out(asked, client, wait, name)
+                await _lock_out(options, client, wait, name)
             if is_dead or not force:
                 await membership.remove_worker(client, wait, name, is_dead=is_dead)
         lacking = (
@@ -226,38 +226,40 @@ async def remove(
         "voters": _voters(members),
     }
     by_hand = "" if local or is_worker else "; stop it now, and never start it again"
-    output.emit(asked, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
-    _note_kept_files(asked, name, kept, lacking.blob_count)
-    _note_lacking_output(asked, "" if is_worker else name, lacking.output_count)
-    _note_even_voters(asked, members)
-    _note_old_secrets(asked, "" if is_worker else name)
+    output.emit(options, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
+    _note_kept_files(options, name, kept, lacking.blob_count)
+    _note_lacking_output(options, "" if is_worker else name, lacking.output_count)
+    _note_even_voters(options, members)
+    _note_old_secrets(options, "" if is_worker else name)
     if force:
-        await note_schedules_from(asked, client, (name,))
+        await note_schedules_from(options, client, (name,))
 
 
-async def _lock_out(asked: Invocation, client: AsyncClient, wait: Wait, name: str) -> None:
+async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, name: str) -> None:
     """Lock out a worker, and say how to withdraw its invitation."""
     invitations = await client.admin.invitations(timeout_s=wait.left_s)
     invitation = next((one.name for one in invitations if name in one.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that has never registered
         await client.admin.forget_node(name, force=True, timeout_s=wait.left_s)
     output.say(
-        asked,
+        options,
         f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
-        f"admit new workers; to prevent that: {_command(asked, f'cluster uninvite {invitation}')}",
+        f"admit new workers; to prevent that: {_command(options, f'cluster uninvite {invitation}')}",
     )
 
 
 # --- new nodes -------------------------------------------------------------------------------------------------------
 
 
-def _check_new_node(asked: Invocation, name: str | None, at: str | None, words: str) -> None:
+def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, words: str) -> None:
     """Raise UsageError if the name or the address of a new node is missing or wrong. `words` are the command."""
     if name == "":  # usually from a shell variable that is not set
         raise UsageError("the name of the new node is empty", command_line([*words.split(), "NAME"]))
-    if asked.address is None and at is not None:
+    if options.address is None and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
-    if name is None and (asked.address is not None or any(node.ssh for node in _local_nodes(asked).values())):
+    if name is None and (
+        options.address is not None or any(node.ssh for node in _local_nodes(options).values())
+    ):
         same = "; NAME may be the old name" * words.startswith("node replace")
         raise UsageError(
             "a node on another machine needs a name", command_line([*words.split(), "NAME"]) + same
@@ -267,7 +269,7 @@ def _check_new_node(asked: Invocation, name: str | None, at: str | None, words: 
 
 
 async def _add_member(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     name: str,
     at: str | None,
@@ -278,7 +280,7 @@ async def _add_member(
     keep_data: bool,
 ) -> None:
     """Add a voter or a learner. Without a `name`, the launcher chooses one."""
-    began_s, local_nodes, members = time.monotonic(), _local_nodes(asked), await client.admin.members()
+    began_s, local_nodes, members = time.monotonic(), _local_nodes(options), await client.admin.members()
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
     keeps_name = replaced == name
@@ -300,12 +302,12 @@ async def _add_member(
     )
     address = at or f"{name}:{DEFAULT_PORT}"
     if keeps_name:
-        members = await _free_name(asked, client, words, name, address, force=force, keep_data=keep_data)
+        members = await _free_name(options, client, words, name, address, force=force, keep_data=keep_data)
     if not local_nodes and not members.member(name):
-        file = _write_join_file(asked, name, address, members)
+        file = _write_join_file(options, name, address, members)
         if not await membership.answer_of(client, address):
-            _say_how_to_start(asked, name, file, is_again=keeps_name)
-    async with _starting(asked, words, name, old=old) as (launcher, wait, node):
+            _say_how_to_start(options, name, file, is_again=keeps_name)
+    async with _starting(options, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
         added = await membership.add_member(
             client, wait, name, address, learner=learner, old=old, force=force, is_own=node is not None
@@ -335,18 +337,19 @@ async def _add_member(
     }
     instead = f" in place of {old}" if old else ""
     text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
-    output.emit(asked, value, [name], lambda: text)
-    _note_kept_files(asked, old, kept, lacking.blob_count)
-    _note_lacking_output(asked, old, lacking.output_count)
-    _note_old_secrets(asked, old)
+    output.emit(options, value, [name], lambda: text)
+    _note_kept_files(options, old, kept, lacking.blob_count)
+    _note_lacking_output(options, old, lacking.output_count)
+    _note_old_secrets(options, old)
     if not learner:
-        _note_even_voters(asked, added.members)
+        _note_even_voters(options, added.members)
 
 
-def _say_how_to_start(asked: Invocation, name: str, file: Path, *, is_again: bool) -> None:
+def _say_how_to_start(options: GlobalOptions, name: str, file: Path, *, is_again: bool) -> None:
     empty = ", with an empty data directory" * is_again
     output.say(
-        asked, f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}"
+        options,
+        f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}",
     )
 
 
@@ -359,7 +362,7 @@ def _former_address(members: Membership, name: str) -> str | None:
 
 
 async def _free_name(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     words: str,
     name: str,
@@ -373,7 +376,7 @@ async def _free_name(
     A node with an empty disk has forgotten its votes and its log, so it must never get the old store id. It joins as a
     learner with a new one. Both cannot be members at once, because blobs and output are found by the node's name.
     """
-    members, local_nodes = await client.admin.members(), _local_nodes(asked)
+    members, local_nodes = await client.admin.members(), _local_nodes(options)
     old, local = members.member(name), local_nodes.get(name)
     if keep_data:
         raise UsageError(
@@ -389,9 +392,9 @@ async def _free_name(
         advice = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
         raise CliError(f"{name} is up, and has its data", advice, ExitCode.REJECTED)
     if not local_nodes:  # do this first: it fails if the join file of this command cannot add members
-        _write_join_file(asked, name, address, members, is_again=True)
-    with _changing(asked, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
-        wake = find_endpoints(asked.cluster, asked.address).wake
+        _write_join_file(options, name, address, members, is_again=True)
+    with _changing(options, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
+        wake = find_endpoints(options.cluster, options.address).wake
         if force:  # a cluster without a quorum could not add the new node
             answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_ANSWER_S)
             membership.check_quorum_without(name, members, answering, wake)
@@ -403,7 +406,7 @@ async def _free_name(
         ):
             raise CliError(
                 f"{name} is removed, but its files are kept: {lacking} of its blobs have too few copies elsewhere",
-                f"raftctl doctor, then repeat the command; to delete the files: {_command(asked, words)} --force",
+                f"raftctl doctor, then repeat the command; to delete the files: {_command(options, words)} --force",
                 ExitCode.REJECTED,
             )
         if launcher:
@@ -427,19 +430,19 @@ async def _old_member(
     return old
 
 
-async def _add_worker(asked: Invocation, client: AsyncClient, name: str) -> None:
+async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) -> None:
     """Wait until a new worker can run tasks. Without a `name`, the launcher chooses one."""
-    began_s, local_nodes = time.monotonic(), _local_nodes(asked)
+    began_s, local_nodes = time.monotonic(), _local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.answer_of(client, name):
-        invite = _command(asked, "cluster invite workers --role worker")
+        invite = _command(options, "cluster invite workers --role worker")
         output.say(
-            asked,
+            options,
             f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
         )
     words = f"node add {name} --worker" if name else "node add --worker"
-    async with _starting(asked, words, name, worker=True) as (_, wait, node):
+    async with _starting(options, words, name, worker=True) as (_, wait, node):
         info = await membership.wait_for_worker(client, wait, node.name if node else name)
     took_s = time.monotonic() - began_s
     value = {
@@ -450,16 +453,16 @@ async def _add_worker(asked: Invocation, client: AsyncClient, name: str) -> None
         "role": "worker",
         "elapsed_ms": round(took_s * 1000),
     }
-    output.emit(asked, value, [info.name], lambda: f"added {info.name} as a worker in {took_s:.1f} s")
+    output.emit(options, value, [info.name], lambda: f"added {info.name} as a worker in {took_s:.1f} s")
 
 
 @asynccontextmanager
 async def _starting(
-    asked: Invocation, words: str, name: str, *, worker: bool = False, old: str = ""
-) -> AsyncIterator[tuple[Launcher | None, Wait, NodeRecord | None]]:
+    options: GlobalOptions, words: str, name: str, *, worker: bool = False, old: str = ""
+) -> AsyncIterator[tuple[Launcher | None, Poller, NodeRecord | None]]:
     """Do the same as `_changing`. On a local cluster, also start the new node first, and yield its record."""
-    timeout_s = TIMEOUT_S if asked.address is None else BY_HAND_TIMEOUT_S
-    with _changing(asked, words, timeout_s) as (launcher, wait):
+    timeout_s = TIMEOUT_S if options.address is None else BY_HAND_TIMEOUT_S
+    with _changing(options, words, timeout_s) as (launcher, wait):
         if launcher is None:
             yield None, wait, None
             return
@@ -474,7 +477,7 @@ async def _starting(
 
 
 def _write_join_file(
-    asked: Invocation, name: str, address: str, members: Membership, *, is_again: bool = False
+    options: GlobalOptions, name: str, address: str, members: Membership, *, is_again: bool = False
 ) -> Path:
     """Write the join file of a new member, and return its path. If the command is repeated, the file exists already.
 
@@ -484,7 +487,7 @@ def _write_join_file(
         UsageError: the command does not use the join file of a member.
         CliError: there is another file with this name.
     """
-    path, own_path = Path(f"{name}.join"), used_file(asked)
+    path, own_path = Path(f"{name}.join"), used_file(options)
     own = join_file.read(own_path)
     if own.role != join_file.MEMBER:
         problem = f"{own_path} has no key to sign the certificate of a new node"
@@ -497,7 +500,7 @@ def _write_join_file(
     if found is not None:
         if not is_again or (found.cluster_id, found.role, found.name) != (own.cluster_id, own.role, name):
             raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
-        output.say(asked, f"note: {path} is replaced; the old file cannot start {name} again")
+        output.say(options, f"note: {path} is replaced; the old file cannot start {name} again")
     with naming_file(path):
         join_file.write(path, content, replace=found is not None)
     return path
@@ -508,8 +511,8 @@ def _write_join_file(
 
 @contextmanager
 def _changing(
-    asked: Invocation, words: str, timeout_s: float = TIMEOUT_S
-) -> Iterator[tuple[Launcher | None, Wait]]:
+    options: GlobalOptions, words: str, timeout_s: float = TIMEOUT_S
+) -> Iterator[tuple[Launcher | None, Poller]]:
     """Yield the launcher (None for other machines) and the time limit of a change. If it ends early, say how to go on.
 
     Args:
@@ -517,33 +520,33 @@ def _changing(
             lead then: repeating ``node remove leader`` would remove a second node.
         timeout_s: the default of ``--timeout``.
     """
-    again = _command(asked, words)
-    wait = partial(Wait, asked.timeout_s(timeout_s), is_default=asked.given_timeout_s is None)
+    again = _command(options, words)
+    wait = partial(Poller, options.timeout_s(timeout_s), is_default=options.given_timeout_s is None)
     try:
-        if asked.address is None:
-            with launching(asked, timeout_s, again=again) as launcher:
+        if options.address is None:
+            with launching(options, timeout_s, again=again) as launcher:
                 yield launcher, wait(launcher.progress)
         else:
-            with output.progress(asked) as progress:
+            with output.progress(options) as progress:
                 yield None, wait(progress)
     except (errors.WaitTimedOut, errors.OutcomeUnknown) as error:
         error.try_ = again
         raise
     except asyncio.CancelledError:
-        if asked.address is not None:  # `launching` prints the same for a local cluster
-            output.say(asked, f"interrupted; to go on: {again}")
+        if options.address is not None:  # `launching` prints the same for a local cluster
+            output.say(options, f"interrupted; to go on: {again}")
         raise
 
 
-def _local_nodes(asked: Invocation) -> dict[str, NodeRecord]:
+def _local_nodes(options: GlobalOptions) -> dict[str, NodeRecord]:
     """Return the nodes of the local cluster by name; none if the command line has chosen addresses or a join file."""
-    nodes = local_directory(asked).require().nodes if asked.address is None else ()
+    nodes = local_directory(options).require().nodes if options.address is None else ()
     return {node.name: node for node in nodes}
 
 
-def _command(asked: Invocation, words: str) -> str:
+def _command(options: GlobalOptions, words: str) -> str:
     """Return a raftctl command to suggest, with the ``--address`` of this command. `output` adds ``-c`` if needed."""
-    return f"raftctl {words}" + (f" --address {asked.address}" if asked.address is not None else "")
+    return f"raftctl {words}" + (f" --address {options.address}" if options.address is not None else "")
 
 
 def _voters(members: Membership) -> list[str]:
@@ -554,34 +557,38 @@ def _voters_text(members: Membership) -> str:
     return f"{'voter' if len(members.voters) == 1 else 'voters'}: {', '.join(_voters(members))}"
 
 
-def _note_old_secrets(asked: Invocation, removed: str) -> None:
-    if removed and not asked.machine:
-        renew = _command(asked, "cluster renew-key")
-        output.say(asked, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}")
+def _note_old_secrets(options: GlobalOptions, removed: str) -> None:
+    if removed and not options.machine:
+        renew = _command(options, "cluster renew-key")
+        output.say(
+            options, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}"
+        )
 
 
-def _note_even_voters(asked: Invocation, members: Membership) -> None:
+def _note_even_voters(options: GlobalOptions, members: Membership) -> None:
     if (size := len(members.voters)) % 2 == 0:
         survive = f"{size} voters survive the loss of {(size - 1) // 2}"
-        output.say(asked, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
+        output.say(options, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
 
 
-def _note_lacking_output(asked: Invocation, name: str, count: int | None) -> None:
+def _note_lacking_output(options: GlobalOptions, name: str, count: int | None) -> None:
     if name and count != 0:
         what = (
             f"could not hand over the output of up to {count} of the attempts"
             if count
             else "has not handed over the output of tasks"
         )
-        output.say(asked, f"note: {name} {what}; only the copies that other nodes have can still be read")
+        output.say(options, f"note: {name} {what}; only the copies that other nodes have can still be read")
 
 
-def _note_kept_files(asked: Invocation, name: str, kept: Path | None, lacking_count: int) -> None:
+def _note_kept_files(options: GlobalOptions, name: str, kept: Path | None, lacking_count: int) -> None:
     if lacking_count:
         output.say(
-            asked,
+            options,
             f"note: {lacking_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
-            f"{_command(asked, 'doctor')} finds no such blobs",
+            f"{_command(options, 'doctor')} finds no such blobs",
         )
     if kept is not None:
-        output.say(asked, f"note: the files of {name} are still in {kept}; never start a node on them again")
+        output.say(
+            options, f"note: the files of {name} are still in {kept}; never start a node on them again"
+        )

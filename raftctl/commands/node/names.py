@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.membership import ANSWER_S, LEADER, all_named
 from raftctl.discovery.cluster_record import ClusterRecord
@@ -17,15 +17,15 @@ Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1
 
 
 async def local_names(
-    asked: Invocation, client: AsyncClient, record: ClusterRecord, words: Sequence[str]
+    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, words: Sequence[str]
 ) -> list[str]:
     """Return the nodes of a local cluster that these words name. Raises CliError (exit code 3) for an unknown name."""
-    return [record.node(name).name for name in await all_named(client, words, asked.timeout_s(ANSWER_S))]
+    return [record.node(name).name for name in await all_named(client, words, options.timeout_s(ANSWER_S))]
 
 
-async def local_name(asked: Invocation, client: AsyncClient, record: ClusterRecord, word: str) -> str:
+async def local_name(options: GlobalOptions, client: AsyncClient, record: ClusterRecord, word: str) -> str:
     """Return the one node of a local cluster that this word names. Raises UsageError if it names several."""
-    names = await local_names(asked, client, record, [word])
+    names = await local_names(options, client, record, [word])
     if len(names) > 1:
         problem = f"{word} names {len(names)} nodes, but this command takes one"
         raise UsageError(problem, "run it once for each node")

@@ -4,8 +4,8 @@ import signal
 from collections.abc import Sequence
 
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotStarted
@@ -14,25 +14,25 @@ from raftctl.commands.node.names import Nodes, check_leader_is_meant, local_name
 
 START_TIMEOUT_S = 30.0
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
-async def start(asked: Invocation, client: AsyncClient, nodes: Nodes, moved: Moved = False) -> None:
+async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved: Moved = False) -> None:
     """Start nodes that are down, and resume paused ones.
 
     Examples:
       raftctl node start n2
       raftctl node start n2 n3
     """
-    with launching(asked, START_TIMEOUT_S, moved=moved) as launcher:
+    with launching(options, START_TIMEOUT_S, moved=moved) as launcher:
         check_leader_is_meant(nodes, _in_state(launcher, "down", "paused"), "down or paused", "node start")
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
-        await _start(asked, launcher, names, "started")
+        names = await local_names(options, client, launcher.directory.require(), nodes)
+        await _start(options, launcher, names, "started")
 
 
 @app.command()
-async def stop(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Stop nodes with SIGTERM; `node start` starts them again.
 
     Running tasks get their --grace. To end the wait, press Ctrl-C and repeat the command.
@@ -41,63 +41,63 @@ async def stop(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
       raftctl node stop n2
       raftctl node stop leader
     """
-    with launching(asked) as launcher:
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
-        _report(asked, names, await launcher.stop(names), "stopped", "already down")
+    with launching(options) as launcher:
+        names = await local_names(options, client, launcher.directory.require(), nodes)
+        _report(options, names, await launcher.stop(names), "stopped", "already down")
 
 
 @app.command()
-async def restart(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def restart(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Stop nodes with SIGTERM, and start them again.
 
     Examples:
       raftctl node restart n2
       raftctl node restart leader
     """
-    with launching(asked, START_TIMEOUT_S) as launcher:
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
+    with launching(options, START_TIMEOUT_S) as launcher:
+        names = await local_names(options, client, launcher.directory.require(), nodes)
         await launcher.stop(names)
-        await _start(asked, launcher, names, "restarted")
+        await _start(options, launcher, names, "restarted")
 
 
 @app.command()
-async def kill(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Kill nodes with SIGKILL; `node start` starts them again.
 
     Examples:
       raftctl kill leader
       raftctl kill n1 n2
     """
-    with launching(asked) as launcher:
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
-        _report(asked, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
+    with launching(options) as launcher:
+        names = await local_names(options, client, launcher.directory.require(), nodes)
+        _report(options, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
 
 
 @app.command()
-async def pause(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def pause(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Pause nodes with SIGSTOP; `node resume` continues them.
 
     Examples:
       raftctl node pause leader
       raftctl node pause n2 n3
     """
-    with launching(asked) as launcher:
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
-        _report(asked, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already paused")
+    with launching(options) as launcher:
+        names = await local_names(options, client, launcher.directory.require(), nodes)
+        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already paused")
 
 
 @app.command()
-async def resume(asked: Invocation, client: AsyncClient, nodes: Nodes) -> None:
+async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Resume paused nodes with SIGCONT.
 
     Examples:
       raftctl node resume n1
       raftctl node resume n2 n3
     """
-    with launching(asked) as launcher:
+    with launching(options) as launcher:
         check_leader_is_meant(nodes, _in_state(launcher, "paused"), "paused", "node resume")
-        names = await local_names(asked, client, launcher.directory.require(), nodes)
-        _report(asked, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
+        names = await local_names(options, client, launcher.directory.require(), nodes)
+        _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
 
 
 def _in_state(launcher: Launcher, *words: str) -> list[str]:
@@ -106,20 +106,22 @@ def _in_state(launcher: Launcher, *words: str) -> list[str]:
     return [name for name in directory.require().names if directory.status(name).word in words]
 
 
-async def _start(asked: Invocation, launcher: Launcher, names: Sequence[str], verb: str) -> None:
+async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str], verb: str) -> None:
     """Start nodes, and print which have started even if others fail."""
     outcome = await launcher.start_nodes(names)
     failed = [failure.node for failure in outcome.failures]
     if running := [name for name in names if name not in failed]:
-        _report(asked, running, outcome.started, verb, "already running")
+        _report(options, running, outcome.started, verb, "already running")
     if failed:
         raise NotStarted(outcome.failures)
 
 
-def _report(asked: Invocation, names: Sequence[str], done: Sequence[str], verb: str, otherwise: str) -> None:
+def _report(
+    options: GlobalOptions, names: Sequence[str], done: Sequence[str], verb: str, otherwise: str
+) -> None:
     """Print which nodes were changed, and which were already in the wanted state. The latter is not an error."""
     left = ", ".join(name for name in names if name not in done)
     if left and done:
-        output.say(asked, f"{left}: {otherwise}")
+        output.say(options, f"{left}: {otherwise}")
     text = f"{verb} {', '.join(done)}" if done else f"{left}: {otherwise}"
-    output.emit(asked, {"cluster": asked.cluster_name(), verb: list(done)}, done, lambda: text)
+    output.emit(options, {"cluster": options.cluster_name(), verb: list(done)}, done, lambda: text)

@@ -8,8 +8,8 @@ import typer
 from msgspec.structs import replace
 
 from raftctl.base.durations import parse_duration_ms
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL
 from raftctl.commands.pool.engines import (
@@ -24,12 +24,12 @@ from raftctl.commands.pool.engines import (
 from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.pool.variables import withheld_from_workers
 from raftctl.commands.submit.option_values import pair
-from raftctl.discovery.choice import NAME
+from raftctl.discovery.target import NAME
 from raftctl.errors import UsageError
 from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 from raftd.security import join_file
 
-app = Commands()
+app = CommandGroup()
 
 
 def _option(name: str, metavar: str, help: str, **limits: Any) -> Any:
@@ -38,11 +38,11 @@ def _option(name: str, metavar: str, help: str, **limits: Any) -> Any:
 
 @app.command()
 async def pool(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     system: Annotated[str, typer.Argument(metavar="slurm|kubernetes", help="What starts the workers.")],
     name: Annotated[str, typer.Argument(metavar="NAME", help="In Slurm, its jobs are called raft-NAME.")],
-    options: Annotated[
+    engine_options: Annotated[
         list[str] | None, typer.Argument(metavar="-- OPTION", help="For sbatch, or for each kubectl.")
     ] = None,
     *,
@@ -86,7 +86,10 @@ async def pool(
         raise UsageError("kubernetes needs --image, and slurm takes none", "raftctl pool --help")
     if inherit_env and not is_slurm:
         raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
-    limits_ms = (time_limit and _ms("--time-limit", time_limit), is_slurm and slurm_time_ms(options or ()))
+    limits_ms = (
+        time_limit and _ms("--time-limit", time_limit),
+        is_slurm and slurm_time_ms(engine_options or ()),
+    )
     workers = Workers(
         pool=name,
         file=_join_file(worker_file or "workers.join") if is_slurm else worker_file or "raft-workers",
@@ -97,10 +100,10 @@ async def pool(
         idle_timeout_ms=_ms("--idle-timeout", idle_timeout),
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
-        withheld=withheld_from_workers(inherit_env or (), options or ()) if is_slurm else (),
+        withheld=withheld_from_workers(inherit_env or (), engine_options or ()) if is_slurm else (),
     )
-    allocations = Allocations(engine, JOB_PREFIX + name if is_slurm else name, options or ())
-    loop = PoolLoop(asked, client, allocations, workers, most, _ms("--interval", interval) / 1000)
+    allocations = Allocations(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
+    loop = PoolLoop(options, client, allocations, workers, most, _ms("--interval", interval) / 1000)
     await (loop.dry_run() if dry_run else loop.run())
 
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from raftctl.base.durations import clock, format_duration
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
@@ -36,14 +36,14 @@ class PoolLoop:
 
     def __init__(
         self,
-        asked: Invocation,
+        options: GlobalOptions,
         client: AsyncClient,
         allocations: Allocations,
         workers: Workers,
         most: int,
         interval_s: float,
     ) -> None:
-        self._asked, self._client, self._allocations, self._workers = asked, client, allocations, workers
+        self._options, self._client, self._allocations, self._workers = options, client, allocations, workers
         self._engine = allocations.engine
         self._interval_s = interval_s
         stay_ms = min(workers.idle_timeout_ms, workers.time_limit_ms or workers.idle_timeout_ms)
@@ -60,7 +60,7 @@ class PoolLoop:
         checked = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
         summary = f"would submit {count_of(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {checked}"
         value = {"command": line, "input": text, **plan._asdict()}
-        output.emit(self._asked, value, [], lambda: f"{line} <<'END'\n{text}END\n# {summary}")
+        output.emit(self._options, value, [], lambda: f"{line} <<'END'\n{text}END\n# {summary}")
 
     async def run(self) -> None:
         """Run until Ctrl-C.
@@ -167,4 +167,4 @@ class PoolLoop:
         )
 
     def _say(self, text: str) -> None:
-        output.say(self._asked, f"{clock(time.time() * 1000)} {text}")
+        output.say(self._options, f"{clock(time.time() * 1000)} {text}")

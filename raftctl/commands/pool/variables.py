@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
-from raftctl.client.program.surroundings import check_inherited
+from raftctl.client.program.runtime_env import check_inherited
 from raftctl.errors import UsageError
 
 _FOR_WORKERS = re.compile(r"""(?x)

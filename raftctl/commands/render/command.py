@@ -16,25 +16,25 @@ import typer
 from raftctl.base.durations import format_duration
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import task_group
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
-from raftctl.commands.render import picture
+from raftctl.commands.render import image
 from raftctl.commands.render.differences import differences, other_way
-from raftctl.commands.render.picture import FrameOptions, Tile, TileError
+from raftctl.commands.render.image import FrameOptions, Tile, TileError
 from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftctl.commands.submit.option_values import pair
-from raftctl.commands.submit.sending import send
+from raftctl.commands.submit.send import send
 from raftctl.commands.waiting.messages import after_submission, say_continues
 from raftctl.commands.waiting.progress import showing_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest
 
-app = Commands()
+app = CommandGroup()
 
 DEFAULT_FILE = Path("render.png")
 FETCHES_AT_ONCE = 4
@@ -71,7 +71,7 @@ Define = Annotated[
 
 @app.command()
 async def render(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     scene: Scene = None,
     width: Width = None,
@@ -98,43 +98,43 @@ async def render(
       raftctl render scene.xml -D angle=20 -o frame_2.png
     """
     began_s = time.monotonic()
-    file = asked.output_file or DEFAULT_FILE
+    file = options.output_file or DEFAULT_FILE
     parameters = dict(pair("--define", text) for text in define or ())
     if parameters and scene is None:
         raise UsageError("--define is for your own scene", "raftctl render SCENE.xml -D NAME=VALUE")
     bundle = None if scene is None else _bundle(scene, parameters)
     try:
-        picture.check_output(file)
-        grid = picture.parse_tiles(tiles)
+        image.check_output(file)
+        grid = image.parse_tiles(tiles)
     except ValueError as error:
         raise UsageError(str(error)) from None
     frame = FrameOptions(width, height, samples, grid, seed)
     if_refused = ""
     if scene is not None and bundle is not None:
-        frame, if_refused = _examine(asked, scene, parameters, bundle, frame)
+        frame, if_refused = _examine(options, scene, parameters, bundle, frame)
     if assemble is not None:
         try:
-            picture.assemble_file(assemble, file)
+            image.assemble_file(assemble, file)
         except TileError as error:
             raise CliError(f"{assemble}: {error}") from None
-        output.emit(asked, {"output": str(file)}, [str(file)], lambda: str(file))
+        output.emit(options, {"output": str(file)}, [str(file)], lambda: str(file))
         return
     if bundle is not None:
         digest = (await client.blob_put(bundle)).digest
         await client.blob_keep(digest)
         frame = replace(frame, scene=f"blob:{digest}")
     try:
-        job = await _submit(asked, client, frame, priority, request_id or new_request_id())
-        summary = await _finish(asked, client, job, file, began_s)
+        job = await _submit(options, client, frame, priority, request_id or new_request_id())
+        summary = await _finish(options, client, job, file, began_s)
     except (InvalidRequest, TaskFailed) as error:
         # The cluster checks the size of the frame, and Mitsuba finds some faults only while it renders.
         error.try_ = if_refused or error.try_
         raise
-    output.emit(asked, summary, [str(file)], lambda: ending(summary))
+    output.emit(options, summary, [str(file)], lambda: ending(summary))
 
 
 def _examine(
-    asked: Invocation, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
+    options: GlobalOptions, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
 ) -> tuple[FrameOptions, str]:
     """Refuse a scene, or say what tiles change in it. Return the frame with its size, and `other_way`."""
     try:
@@ -146,7 +146,7 @@ def _examine(
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
     for note in notes and [*notes, unchanged]:
-        output.say(asked, f"note: {note}")
+        output.say(options, f"note: {note}")
     return FrameOptions(*size, frame.tiles, frame.seed), unchanged
 
 
@@ -182,39 +182,39 @@ def _bundle(scene: Path, parameters: Mapping[str, str]) -> bytes:
 
 
 async def _submit(
-    asked: Invocation, client: AsyncClient, frame: FrameOptions, priority: int, request_id: str
+    options: GlobalOptions, client: AsyncClient, frame: FrameOptions, priority: int, request_id: str
 ) -> Accepted:
     """Submit a job with one task for each tile, and say how to find it again."""
     submission = Submission(
-        kind=picture.KIND,
+        kind=image.KIND,
         args=tuple(frame.array_args()),
         priority=priority,
         array=ArrayRange(0, frame.tile_count - 1),
         literal_braces=True,  # scene names and parameters are not templates
         request_id=request_id,
     )
-    [job] = await send(asked, client, submission, prints_ids=False)
+    [job] = await send(options, client, submission, prints_ids=False)
     continued = " (continued)" if job.duplicate else ""
     tiles = count_of(len(job.task_ids), "tile")
-    output.say(asked, f"{job.job_id}{continued}: {frame.words}{tiles}, request id {request_id}")
+    output.say(options, f"{job.job_id}{continued}: {frame.words}{tiles}, request id {request_id}")
     return job
 
 
 async def _finish(
-    asked: Invocation, client: AsyncClient, job: Accepted, file: Path, began_s: float
+    options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, began_s: float
 ) -> dict[str, Any]:
     """Wait for the tiles, write the picture to `file`, and return the summary that ``-o json`` prints."""
     again = f"run it again with --request-id {job.request_id}"
     try:
         # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
         (tasks, fetched), _ = await asyncio.gather(
-            _collect(asked, client, job), asyncio.to_thread(picture.load_mitsuba)
+            _collect(options, client, job), asyncio.to_thread(image.load_mitsuba)
         )
-        whole = picture.assemble(fetched)
-        await asyncio.to_thread(picture.write_picture, whole, file)
+        whole = image.assemble(fetched)
+        await asyncio.to_thread(image.write_picture, whole, file)
     except asyncio.CancelledError:
-        say_continues(asked, (job.job_id,))
-        output.say(asked, f"to continue, {again}")
+        say_continues(options, (job.job_id,))
+        output.say(options, f"to continue, {again}")
         raise
     except OSError as error:
         raise CliError(after_submission(error, job.job_id).message, again) from error
@@ -233,7 +233,7 @@ async def _finish(
 
 
 async def _collect(
-    asked: Invocation, client: AsyncClient, job: Accepted
+    options: GlobalOptions, client: AsyncClient, job: Accepted
 ) -> tuple[Sequence[Task], list[Tile]]:
     """Wait for the tasks of the job, and return them and their tiles.
 
@@ -253,7 +253,7 @@ async def _collect(
             else:
                 data = await client.result(task)
         try:
-            tiles.append(picture.read_tile(data))
+            tiles.append(image.read_tile(data))
         except TileError as error:
             raise CliError(f"the result of {task.task_id} is not a valid tile: {error}") from None
 
@@ -267,9 +267,12 @@ async def _collect(
         fetches.create_task(fetch(task))
 
     try:
-        async with showing_progress(asked, client, [job.job_id], {}), task_group() as fetches:
+        async with showing_progress(options, client, [job.job_id], {}), task_group() as fetches:
             tasks = await client.wait(
-                job.task_ids, job_id=job.job_id, on_ended=on_ended, on_interruption=partial(output.say, asked)
+                job.task_ids,
+                job_id=job.job_id,
+                on_ended=on_ended,
+                on_interruption=partial(output.say, options),
             )
     except TaskFailed:
         await _cancel_rest(client, job.job_id)

@@ -7,8 +7,8 @@ import typer
 
 from raftctl import views
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_S
@@ -17,12 +17,12 @@ from raftctl.commands.status.details import read_details
 from raftctl.commands.status.live import watch_status
 from raftd.errors import ExitCode
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def status(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     watch: Annotated[
         bool,
@@ -44,16 +44,16 @@ async def status(
       raftctl status --watch
     """
     if watch:
-        await watch_status(asked, client, stale=stale)
+        await watch_status(options, client, stale=stale)
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
-    look = partial(client.cluster_view, stale=stale, leader_timeout_s=asked.timeout_s(LEADER_S))
+    look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_S))
     view = await (after_repairs(look) if check else look())
     name, details = client.heading, views.status.Details()
-    if not asked.machine and not asked.quiet:
+    if not options.machine and not options.quiet:
         details = await read_details(client, view.status, details)
     output.emit(
-        asked,
+        options,
         views.data.status(view, name),
         [row.name for row in view.status.nodes],
         lambda: views.status.page(

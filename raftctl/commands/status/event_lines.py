@@ -9,16 +9,16 @@ from contextlib import aclosing
 
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Change
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.views import data, raft_events, status
 
 
-def print_events(asked: Invocation, events: Sequence[RaftEvent]) -> None:
+def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
     """Print a line for each Raft event: JSON with ``-o json``, otherwise text."""
-    console = None if asked.machine else output.console()
+    console = None if options.machine else output.console()
     for event in events:
         if console is None:
             output.json_line(data.raft_event(event))
@@ -26,10 +26,10 @@ def print_events(asked: Invocation, events: Sequence[RaftEvent]) -> None:
             console.print(raft_events.line(event), soft_wrap=True)
 
 
-def say_what_is_missing(asked: Invocation, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
+def say_what_is_missing(options: GlobalOptions, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
     """Say on stderr which nodes do not answer, and which events are not known any more."""
     for note in raft_events.notes(update, shown):
-        output.say(asked, note)
+        output.say(options, note)
 
 
 class EventPrinter:
@@ -44,14 +44,14 @@ class EventPrinter:
 
     def __init__(
         self,
-        asked: Invocation,
+        options: GlobalOptions,
         client: AsyncClient,
         ids: Sequence[str],
         tail: int | None,
         *,
         shows_leader: bool,
     ) -> None:
-        self._asked = asked
+        self._options = options
         self._client = client
         self._ids = set(ids)
         # The cluster selects the changes of one task or job. For several, it sends all changes.
@@ -72,10 +72,10 @@ class EventPrinter:
             async for batch in batches:
                 if batch.gap and warns:
                     output.say(
-                        self._asked, "note: the first changes are missing: the cluster no longer keeps them"
+                        self._options, "note: the first changes are missing: the cluster no longer keeps them"
                     )
                 if batch.interruption is not None:
-                    output.say(self._asked, f"{batch.interruption}: connecting to another node")
+                    output.say(self._options, f"{batch.interruption}: connecting to another node")
                 for change in batch.changes:
                     if self._is_shown(change):
                         self.show_earlier(change.time_ms or 0)
@@ -105,8 +105,8 @@ class EventPrinter:
         if self._kept is not None:
             self._kept.append(one)
         elif isinstance(one, RaftEvent):
-            print_events(self._asked, (one,))
-        elif self._asked.machine:
+            print_events(self._options, (one,))
+        elif self._options.machine:
             output.json_line(data.change(one))
         else:
             output.console().print(status.line(one), soft_wrap=True)

@@ -9,20 +9,20 @@ from typing import Annotated
 import typer
 
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.ids import Want, named
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import stop_when_stdout_closes, task_group
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import stop_when_stdout_closes, task_group
+from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
 
-app = Commands()
+app = CommandGroup()
 
 
 @app.command()
 async def events(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Continue with new changes until Ctrl-C.")
@@ -52,24 +52,24 @@ async def events(
       raftctl events --follow
       raftctl events --job last --tail 3
     """
-    output.check_lines(asked)
-    ids = await named(client, [job], Want.JOBS) if job else []
-    ids += await named(client, [task], Want.ALL) if task else []
+    output.check_lines(options)
+    ids = await resolve_ids(client, [job], IdKind.JOBS) if job else []
+    ids += await resolve_ids(client, [task], IdKind.ALL) if task else []
     selects = from_index is not None or bool(ids)
     # Whether to print first what has happened so far, and to continue from there.
     ends = not follow or not selects or tail is not None
     last = (await client.status(recent_count=0)).commit_index if ends else 0
-    printer = EventPrinter(asked, client, ids, tail, shows_leader=follow and selects)
+    printer = EventPrinter(options, client, ids, tail, shows_leader=follow and selects)
     if selects:
         await printer.show_changes(from_index or 1, last, warns=from_index is not None)
         printer.end_tail()
         if follow and ends:
             await printer.show_changes(last + 1, 0)
         return
-    answer_s = asked.timeout_s(limits.NODE_ANSWERS_S)
+    answer_s = options.timeout_s(timeouts.NODE_ANSWERS_S)
     async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
         first = await anext(updates)
-        say_what_is_missing(asked, first, first.events)
+        say_what_is_missing(options, first, first.events)
         printer.earlier = deque(first.events)
         await printer.show_changes(1, last)
         printer.show_earlier()
@@ -78,5 +78,5 @@ async def events(
             async with stop_when_stdout_closes(), task_group() as group:
                 group.create_task(printer.show_changes(last + 1, 0))
                 async for update in updates:
-                    say_what_is_missing(asked, update, ())
-                    print_events(asked, update.events)
+                    say_what_is_missing(options, update, ())
+                    print_events(options, update.events)

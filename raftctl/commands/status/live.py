@@ -17,8 +17,8 @@ from rich.console import Group
 from rich.text import Text
 
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside, stop_when_stdout_closes
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch, now_ms
@@ -86,13 +86,13 @@ def _about_cuts(view: ClusterView) -> str:
     return views.partition(view) or "healed: every node can reach every other"
 
 
-async def watch_status(asked: Invocation, client: AsyncClient, *, stale: bool) -> None:
+async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
     """Show the status until the command is interrupted."""
-    output.check_lines(asked)
+    output.check_lines(options)
     watched = _Watched(client.heading)
     with ExitStack() as stack:
         display: _Display
-        if asked.machine:
+        if options.machine:
             display = _Documents(watched)
         elif output.interactive():
             display = _Picture(watched, client, stack.enter_context(Picture()))

@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable, Sequence
 
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.blobs.files import matching_paths
 from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import used_in, validate_braces
+from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.option_values import array_range, content
-from raftctl.commands.submit.tables import read_table
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
@@ -24,7 +24,7 @@ _MAX_NUMBERS = 1_000_000
 _BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 
 
-def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
+def array_for(options: GlobalOptions, task_options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
     """Return the array that the options describe; None for a single task.
 
     Args:
@@ -33,43 +33,49 @@ def array_for(asked: Invocation, options: TaskOptions, args: Sequence[str]) -> A
     Raises:
         UsageError: an option has a wrong value, options contradict each other, or values would not be used.
     """
-    if [*options.tables, options.stdin].count("-") > 1:
+    if [*task_options.tables, task_options.stdin].count("-") > 1:
         raise UsageError(
             "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
         )
-    texts = (*args, *(options.inputs or ()), *(options.outputs or ()), options.stdout, options.stderr)
+    texts = (
+        *args,
+        *(task_options.inputs or ()),
+        *(task_options.outputs or ()),
+        task_options.stdout,
+        task_options.stderr,
+    )
     values: dict[str, Sequence[str]] = {}
-    if options.each_line is not None:
-        values[""] = _lines(asked, options)
-    elif options.null:
+    if task_options.each_line is not None:
+        values[""] = _lines(options, task_options)
+    elif task_options.null:
         raise UsageError(
             "--null is only for --each-line", "find . -print0 | raftctl run -0 --each-line - ..."
         )
-    for text in options.each or ():
+    for text in task_options.each or ():
         name, found = parse_each(text)
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
         values[name] = found
     table: dict[str, Sequence[str]] = {}
     header: tuple[str, ...] = ()
-    if options.each_row is not None:
-        header, table = read_table(asked, options.each_row, (*texts, options.into), tuple(values))
+    if task_options.each_row is not None:
+        header, table = read_table(options, task_options.each_row, (*texts, task_options.into), tuple(values))
     values = table | values
-    if values and options.array is not None:
+    if values and task_options.array is not None:
         raise UsageError(
             "--array cannot be combined with --each, --each-line and --each-row", "--each n=0..9"
         )
-    if values or options.array is not None:
-        if not options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
-            validate_braces((*texts, options.into), (*header, *values))
-        _refuse_unused(options, texts, tuple(values), table)
+    if values or task_options.array is not None:
+        if not task_options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
+            validate_braces((*texts, task_options.into), (*header, *values))
+        _refuse_unused(task_options, texts, tuple(values), table)
     if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
-        output.say(asked, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
+        output.say(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
-        _note_single_index(asked, options.array)
-        return array_range(options.array, options.max_failures, options.at_once)
+        _note_single_index(options, task_options.array)
+        return array_range(task_options.array, task_options.max_failures, task_options.at_once)
     return ArrayRange.each(
-        values, zipped=table, max_failures=options.max_failures, max_running=options.at_once
+        values, zipped=table, max_failures=task_options.max_failures, max_running=task_options.at_once
     )
 
 
@@ -122,13 +128,13 @@ def _numbers(value: str) -> Iterable[str]:
     return [f"{number:0{width}}" for number in range(first, last + 1)]
 
 
-def _lines(asked: Invocation, options: TaskOptions) -> Sequence[str]:
-    path = options.each_line or ""
-    lines, empty_count = split_lines(content(path, asked.given_timeout_s), null=options.null)
+def _lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[str]:
+    path = task_options.each_line or ""
+    lines, empty_count = split_lines(content(path, options.given_timeout_s), null=task_options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
-        output.say(asked, f"note: {count_of(empty_count, 'empty line')} left out")
+        output.say(options, f"note: {count_of(empty_count, 'empty line')} left out")
     return lines
 
 
@@ -172,8 +178,10 @@ def _refuse_unused(
         )
 
 
-def _note_single_index(asked: Invocation, array: str | None) -> None:
+def _note_single_index(options: GlobalOptions, array: str | None) -> None:
     """Tell a user who may want three tasks that ``--array 3`` makes one."""
     if array is not None and array.isdecimal() and int(array) > 1:
         last = int(array) - 1
-        output.say(asked, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}")
+        output.say(
+            options, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}"
+        )

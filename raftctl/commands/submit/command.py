@@ -7,17 +7,17 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation, invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.hint_validation import command_line
+from raftctl.cli.options import GlobalOptions, invocation
 from raftctl.cli.output import say
-from raftctl.cli.parsing import command_line
 from raftctl.cli.suggestions import as_run, options_of, with_separator
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Graph
-from raftctl.commands.submit.earlier_work import EarlierWork
-from raftctl.commands.submit.misunderstood import note_not_waiting
-from raftctl.commands.submit.sending import Work, submit_and_return, submit_and_wait
+from raftctl.commands.submit.common_mistakes import note_not_waiting
+from raftctl.commands.submit.dependencies import DependencyResolver
+from raftctl.commands.submit.send import Work, submit_and_return, submit_and_wait
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.submission_file import from_file
 from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, with_task_options
@@ -25,7 +25,7 @@ from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 
-app = Commands()
+app = CommandGroup()
 
 Kind = Annotated[
     str,
@@ -50,29 +50,29 @@ class SubmitCommand(TaskCommand):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        words, options = list(args), options_of(self)  # the parser empties `args`
+        words, flags = list(args), options_of(self)  # the parser empties `args`
         try:
             left = super().parse_args(ctx, args)
         except Exception as error:
             # Only NoSuchOption has this attribute. Typer does not export the class.
             if hasattr(error, "possibilities"):
                 unknown = getattr(error, "option_name", "")
-                meant = with_separator(words, options)
-                if close := get_close_matches(unknown, options, n=1, cutoff=0.8):
+                meant = with_separator(words, flags)
+                if close := get_close_matches(unknown, flags, n=1, cutoff=0.8):
                     meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
                 _refuse(invocation(ctx), f"no such option: {unknown}", words, meant)
             raise
         # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
-        asked = invocation(ctx)
+        options = invocation(ctx)
         if (
             "shell" in words
             and "-c" in words[words.index("shell") :]
-            and asked.cluster not in (None, *cluster_names())
+            and options.cluster not in (None, *cluster_names())
         ):
-            message = f"-c names a cluster, and there is no cluster {asked.cluster!r}"
-            del options["-c"]
-            asked.cluster = None  # otherwise, `-c` would be added to the suggestion
-            _refuse(asked, message, words, with_separator(words, options))
+            message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
+            del flags["-c"]
+            options.cluster = None  # otherwise, `-c` would be added to the suggestion
+            _refuse(options, message, words, with_separator(words, flags))
         if ctx.params["file"] is not None:
             self._refuse_beside_file(ctx)
         return left
@@ -87,10 +87,10 @@ class SubmitCommand(TaskCommand):
                 raise UsageError(f"{typed} has no effect with --file", "write it into the file")
 
 
-def _refuse(asked: Invocation, message: str, typed: list[str], meant: list[str]) -> None:
+def _refuse(options: GlobalOptions, message: str, typed: list[str], meant: list[str]) -> None:
     """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
     if meant != typed:
-        words = [*asked.words[: -len(typed)], *meant]
+        words = [*options.words[: -len(typed)], *meant]
         kind = meant[meant.index("--") - 1] if "--" in meant else ""
         if kind.endswith(".py") or "/" in kind:  # a program in the place of the kind
             raise UsageError(message, as_run(words)) from None
@@ -100,7 +100,7 @@ def _refuse(asked: Invocation, message: str, typed: list[str], meant: list[str])
 @app.command(cls=SubmitCommand)
 @with_task_options
 async def submit(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     kind: Kind = "",
     args: Args = None,
@@ -108,7 +108,7 @@ async def submit(
     wait: Wait = False,
     follow: Follow = False,
     file: File = None,
-    options: TaskOptions,
+    task_options: TaskOptions,
 ) -> None:
     """Submit a task of some kind, an array of tasks or a graph.
 
@@ -120,39 +120,39 @@ async def submit(
       raftctl submit sleep {} --array 1-10 --wait
       raftctl submit --file graph.json
     """
-    if follow and asked.machine:
+    if follow and options.machine:
         raise UsageError(
-            f"--follow prints the task's output and cannot be combined with -o {asked.format}", "--wait"
+            f"--follow prints the task's output and cannot be combined with -o {options.format}", "--wait"
         )
     if file is not None:
-        await _submit_file(asked, client, file, options.request_id or new_request_id(), wait=wait)
+        await _submit_file(options, client, file, task_options.request_id or new_request_id(), wait=wait)
         return
     if not kind:
         raise UsageError("the kind of task is missing", "raftctl submit sleep 2")
-    submission = await new_submission(asked, client, options, kind, args or ())
+    submission = await new_submission(options, client, task_options, kind, args or ())
     if wait or follow:
-        await submit_and_wait(asked, client, submission, follow=follow)
+        await submit_and_wait(options, client, submission, follow=follow)
         return
-    [ident] = await submit_and_return(asked, client, submission)
+    [ident] = await submit_and_return(options, client, submission)
     if kind == "shell":
         if args and args[-1] in ("--wait", "--follow"):
             say(
-                asked,
+                options,
                 f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
             )
-        note_not_waiting(asked, submission, ident)
+        note_not_waiting(options, submission, ident)
 
 
 async def _submit_file(
-    asked: Invocation, client: AsyncClient, path: str, request_id: str, *, wait: bool
+    options: GlobalOptions, client: AsyncClient, path: str, request_id: str, *, wait: bool
 ) -> None:
     """Submit the tasks or the graph in a file.
 
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await from_file(path, EarlierWork(asked, client), asked.given_timeout_s)
-    add_defaults = UserDefaults(asked, client).add_to
+    found = await from_file(path, DependencyResolver(options, client), options.given_timeout_s)
+    add_defaults = UserDefaults(options, client).add_to
     work: Work
     if isinstance(found, Graph):
         tasks = tuple(replace(one, submission=add_defaults(one.submission)) for one in found.tasks)
@@ -167,4 +167,4 @@ async def _submit_file(
         ]
         if wait and len(work) == 1:
             [work] = work
-    await (submit_and_wait if wait else submit_and_return)(asked, client, work, request_id)
+    await (submit_and_wait if wait else submit_and_return)(options, client, work, request_id)

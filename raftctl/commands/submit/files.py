@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raftctl.base.text import printable
 from raftctl.cli import interrupts, output
 from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import (
     INLINE_BYTES,
@@ -34,7 +34,7 @@ from raftctl.client.blobs.files import (
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill, refuse_escape, used_in
-from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, naming_file
@@ -52,7 +52,11 @@ _SHOWN = 5
 
 
 async def with_files(
-    asked: Invocation, client: AsyncClient, earlier: EarlierWork, submission: Submission, options: TaskOptions
+    options: GlobalOptions,
+    client: AsyncClient,
+    earlier: DependencyResolver,
+    submission: Submission,
+    task_options: TaskOptions,
 ) -> Submission:
     """Store the files of ``--in``, ``--stdin`` and ``--project``, and return the submission with their digests.
 
@@ -60,32 +64,32 @@ async def with_files(
         UsageError: a file does not exist, or the task runs a local program that is not among its input files.
         InvalidRequest: the task cannot run in the directory that the user has chosen.
     """
-    _refuse_mistakes(submission, options)
-    local, returned = await _split_inputs(earlier, options.inputs or ())
+    _refuse_mistakes(submission, task_options)
+    local, returned = await _split_inputs(earlier, task_options.inputs or ())
     submission = replace(submission, inputs=tuple(returned))
     names = input_names(local, submission.array)
-    sent = dict.fromkeys(names if options.project is None else [*names, PROJECT], "")
-    submission = replace(UserDefaults(asked, client).add_to(replace(submission, files=sent)), files={})
+    sent = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
+    submission = replace(UserDefaults(options, client).add_to(replace(submission, files=sent)), files={})
     if submission.kind == "shell":
         directory = client._surroundings.directory_of(replace(submission, files=sent))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
-        _note_overwriting(asked, submission, directory)
-        if not directory and options.project is None:
+        _note_overwriting(options, submission, directory)
+        if not directory and task_options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
-            _check_program(asked, submission.args, [*names, *patterns])
-    _name_unsent(asked, names)
-    if not options.stores_files:
+            _check_program(options, submission.args, [*names, *patterns])
+    _name_unsent(options, names)
+    if not task_options.stores_files:
         return submission
     files = {}
-    if options.stdin is not None:
-        with _standard_input(asked, options.stdin) as stdin:
+    if task_options.stdin is not None:
+        with _standard_input(options, task_options.stdin) as stdin:
             if isinstance(stdin, Path):
                 files[STDIN] = (await client.blob_put_file(stdin)).digest
                 await client.blob_keep(files[STDIN])
             else:
                 submission = replace(submission, payload=stdin)
-    if options.project is not None:
-        files |= await client.upload_project(options.project)
+    if task_options.project is not None:
+        files |= await client.upload_project(task_options.project)
     if local:
         files |= await client.upload_files(*local, array=submission.array)
     return replace(submission, files=files)
@@ -141,7 +145,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
             _check_writable(option, map(os.path.dirname, writers))
 
 
-def _note_overwriting(asked: Invocation, submission: Submission, directory: str) -> None:
+def _note_overwriting(options: GlobalOptions, submission: Submission, directory: str) -> None:
     """Print a note if a ``>`` with a placeholder gives several tasks the same file. See `_check_log_files`."""
     shell = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
     if shell is None or submission.array is None:
@@ -156,7 +160,7 @@ def _note_overwriting(asked: Invocation, submission: Submission, directory: str)
             path = os.path.normpath(os.path.join(directory, given))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
                 text = f"several tasks write {printable(given)} with >, and overwrite each other"
-                output.say(asked, f"note: {text}; add a value that differs to the name of the file")
+                output.say(options, f"note: {text}; add a value that differs to the name of the file")
                 return
 
 
@@ -189,7 +193,7 @@ def _is_local(text: str) -> bool:
     return bool(os.path.lexists(text) or _PATH.fullmatch(text) or glob.glob(text))
 
 
-async def _split_inputs(earlier: EarlierWork, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
+async def _split_inputs(earlier: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
     """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``map:*.csv``."""
     local: list[str] = []
     returned: list[str] = []
@@ -207,7 +211,7 @@ async def _split_inputs(earlier: EarlierWork, inputs: Iterable[str]) -> tuple[li
 
 
 @contextmanager
-def _standard_input(asked: Invocation, name: str) -> Iterator[bytes | Path]:
+def _standard_input(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     """Yield the standard input of a task: as bytes, or as a file if it is larger than `INLINE_BYTES`.
 
     Args:
@@ -220,13 +224,13 @@ def _standard_input(asked: Invocation, name: str) -> Iterator[bytes | Path]:
     what = "standard input" if name == "-" else printable(name)
     # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
     text = f"waiting for the end of {what}; if the program needs none: </dev/null"
-    notice = Timer(_READING_S, output.say, (asked, text))
+    notice = Timer(_READING_S, output.say, (options, text))
     with ExitStack() as cleanup:
         try:
             notice.start()
             with interrupts.raising(), naming_file(path):
                 stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
-                source = pieces(stream, asked.given_timeout_s)
+                source = pieces(stream, options.given_timeout_s)
                 payload, copy = beginning(source, INLINE_BYTES), None
                 if len(payload) > INLINE_BYTES:
                     copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
@@ -255,17 +259,17 @@ def _copy(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: b
     target.flush()
 
 
-def _name_unsent(asked: Invocation, inputs: Mapping[str, Path]) -> None:
+def _name_unsent(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
     """Name the pipes, sockets, devices and broken links in the input directories, because they cannot be sent."""
     for path in inputs.values():
         unsent = list_special_files(path) if path.is_dir() else {}
         for name, what in islice(unsent.items(), _SHOWN):
-            output.say(asked, f"note: {printable(str(path / name))} is not sent, because it is {what}")
+            output.say(options, f"note: {printable(str(path / name))} is not sent, because it is {what}")
         if len(unsent) > _SHOWN:
-            output.say(asked, f"note: {len(unsent) - _SHOWN} more of these are in {printable(str(path))}")
+            output.say(options, f"note: {len(unsent) - _SHOWN} more of these are in {printable(str(path))}")
 
 
-def _check_program(asked: Invocation, args: Sequence[str], files: Collection[str]) -> None:
+def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:
     """Check that the input files of a task contain its program and the files that are arguments of the program.
 
     If the program is missing, raise UsageError. If another file is missing, print a note.
@@ -293,5 +297,6 @@ def _check_program(asked: Invocation, args: Sequence[str], files: Collection[str
                 f"{word} is not among the input files, and the task runs in its own directory", more
             )
         output.say(
-            asked, f"note: the task runs in its own directory, without {printable(name)}; to send it: {more}"
+            options,
+            f"note: the task runs in its own directory, without {printable(name)}; to send it: {more}",
         )

@@ -10,8 +10,8 @@ import typer
 from msgspec.structs import replace
 
 from raftctl.base.text import printable
-from raftctl.cli.commands import Commands
-from raftctl.cli.options import Invocation
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, say
 from raftctl.cli.programs import as_program, has_several_words
 from raftctl.cli.suggestions import as_run
@@ -20,10 +20,10 @@ from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
-from raftctl.commands.submit.misunderstood import note_not_waiting, note_terminal, note_values
-from raftctl.commands.submit.resuming import compare, resume
+from raftctl.commands.submit.common_mistakes import note_not_waiting, note_terminal, note_values
+from raftctl.commands.submit.resume import compare, resume
 from raftctl.commands.submit.run_program import AttachedProgram
-from raftctl.commands.submit.sending import submit_and_return, submit_and_wait
+from raftctl.commands.submit.send import submit_and_return, submit_and_wait
 from raftctl.commands.submit.shell_values import quoted_line, shell_words
 from raftctl.commands.submit.submission import new_submission
 from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_option, with_task_options
@@ -32,7 +32,7 @@ from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.state.file_names import SHELL_VARIABLE, from_utf8
 
-app = Commands()
+app = CommandGroup()
 
 Program = Annotated[
     str,
@@ -74,12 +74,12 @@ class RunCommand(TaskCommand):
         given, _, _ = self.make_parser(tolerant).parse_args(list(args))
         if given.get("detach"):
             return super().parse_args(ctx, args)
-        asked: Invocation = ctx.find_root().obj
-        asked.failure_code = ExitCode.NOT_RUN
+        options: GlobalOptions = ctx.find_root().obj
+        options.failure_code = ExitCode.NOT_RUN
         left = super().parse_args(ctx, args)
-        if asked.has_format:
+        if options.has_format:
             raise UsageError(
-                f"-o {asked.format} has no effect on the output of a program", "leave it out, or add -d"
+                f"-o {options.format} has no effect on the output of a program", "leave it out, or add -d"
             )
         return left
 
@@ -87,7 +87,7 @@ class RunCommand(TaskCommand):
 @app.command(cls=RunCommand)
 @with_task_options
 async def run(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     program: Program = "",
     args: Args = None,
@@ -97,7 +97,7 @@ async def run(
     resumes: Resume = False,
     dry_run: DryRun = False,
     wait: Wait = False,
-    options: TaskOptions,
+    task_options: TaskOptions,
 ) -> None:
     """Run a program on the cluster, as if it ran in this shell.
 
@@ -120,68 +120,73 @@ async def run(
         )
     if not program:
         raise UsageError("the program is missing", "raftctl run python train.py")
-    if resumes and (not options.name or options.request_id or options.cron):
+    if resumes and (not task_options.name or task_options.request_id or task_options.cron):
         raise UsageError(
             "--resume needs --name, and neither --request-id nor --cron", "--resume --name sweep"
         )
-    if into and (detach or not options.outputs):
+    if into and (detach or not task_options.outputs):
         raise UsageError(
             "--into needs --out, and no -d",
             "later: raftctl result last --into DIR" if detach else "--out FILE",
         )
-    if options.outputs and not detach:
+    if task_options.outputs and not detach:
         into = into or os.curdir
     # A terminal counts as empty input.
     takes_stdin = (
-        options.stdin is None and "-" not in options.tables and not dry_run and not sys.stdin.isatty()
+        task_options.stdin is None
+        and "-" not in task_options.tables
+        and not dry_run
+        and not sys.stdin.isatty()
     )
-    stdin = "-" if takes_stdin else options.stdin
-    options = replace(options, stdin=stdin, into=into, stores_files=resumes or not dry_run)
-    submission = await _program_submission(asked, client, options, program, args or [])
-    downloads = Downloads(asked, client, into, submission)
+    stdin = "-" if takes_stdin else task_options.stdin
+    task_options = replace(task_options, stdin=stdin, into=into, stores_files=resumes or not dry_run)
+    submission = await _program_submission(options, client, task_options, program, args or [])
+    downloads = Downloads(options, client, into, submission)
     line = program if has_several_words(program) else ""
     if resumes and dry_run:
         found = await compare(client, submission, line)
-        say(asked, found.summary())
-        _print_commands(asked, submission, line, found.missing)
+        say(options, found.summary())
+        _print_commands(options, submission, line, found.missing)
     elif resumes:
-        await resume(asked, client, submission, line, None if detach else downloads)
+        await resume(options, client, submission, line, None if detach else downloads)
     elif dry_run:
         validate_submission(submission)
-        _print_commands(asked, submission, line, submission.array.indexes if submission.array else [None])
+        _print_commands(options, submission, line, submission.array.indexes if submission.array else [None])
     else:
-        await _run(asked, client, submission, None if detach else downloads, options, takes_stdin=takes_stdin)
+        await _run(
+            options, client, submission, None if detach else downloads, task_options, takes_stdin=takes_stdin
+        )
 
 
 async def _run(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     submission: Submission,
     downloads: Downloads | None,
-    options: TaskOptions,
+    task_options: TaskOptions,
     *,
     takes_stdin: bool,
 ) -> None:
     """Submit a program, wait for it, and fetch its files. Without `downloads`, only submit it."""
-    if options.stdin is None and submission.array is None:
-        note_terminal(asked, submission.args)
+    if task_options.stdin is None and submission.array is None:
+        note_terminal(options, submission.args)
     if downloads is None:
-        [ident] = await submit_and_return(asked, client, submission)
-        note_not_waiting(asked, submission, ident)
+        [ident] = await submit_and_return(options, client, submission)
+        note_not_waiting(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
             # Otherwise, a loop with `while read` would end after its first task without any sign.
-            say(asked, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
+            say(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
         if submission.outputs:
-            say(asked, f"to get its files when it has ended: raftctl result {ident} --into DIR")
+            say(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
     elif submission.array is not None:
-        await submit_and_wait(asked, client, submission, follow=True, cancel=True, downloads=downloads)
+        await submit_and_wait(options, client, submission, follow=True, cancel=True, downloads=downloads)
     else:
-        note_values(asked, submission.args)
-        raise typer.Exit(await AttachedProgram(asked, client).run(submission, downloads))
+        note_values(options, submission.args)
+        raise typer.Exit(await AttachedProgram(options, client).run(submission, downloads))
 
 
 def _print_commands(
-    asked: Invocation, submission: Submission, line: str, indexes: Iterable[int | None]
+    options: GlobalOptions, submission: Submission, line: str, indexes: Iterable[int | None]
 ) -> None:
     """Print the command lines of the tasks with these indexes. `line` is the one in quotes, if the user gave one."""
     lines = []
@@ -189,18 +194,18 @@ def _print_commands(
         values = submission.array.values_at(index or 0) if submission.array else ()
         words = (fill(word, index, values) for word in submission.args)
         lines.append(printable(from_utf8(quoted_line(line, index, values) if line else shlex.join(words))))
-    emit(asked, lines, lines, lambda: "\n".join(lines))
+    emit(options, lines, lines, lambda: "\n".join(lines))
 
 
 async def _program_submission(
-    asked: Invocation, client: AsyncClient, options: TaskOptions, program: str, args: list[str]
+    options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, program: str, args: list[str]
 ) -> Submission:
     """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
     if not has_several_words(program):
-        return await new_submission(asked, client, options, "shell", [program, *args])
+        return await new_submission(options, client, task_options, "shell", [program, *args])
     if args:
-        instead = as_run(asked.words) if as_program([program]) else "put the whole command line in quotes"
+        instead = as_run(options.words) if as_program([program]) else "put the whole command line in quotes"
         raise UsageError(f"there is no program {program!r}", instead)
-    submission = await new_submission(asked, client, options, "shell", ["sh", "-c", program])
+    submission = await new_submission(options, client, task_options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
     return replace(submission, args=shell_words(program, submission.array), env=env)

@@ -11,14 +11,14 @@ import typer
 from raftctl import views
 from raftctl.base.durations import format_duration
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside, caught_signals, stop_when_stdout_closes, task_group
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside, caught_signals, stop_when_stdout_closes, task_group
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
-from raftctl.commands.submit.sending import for_waiting, send
+from raftctl.commands.submit.send import for_waiting, send
 from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.following import TaskWatch, follow_task, transcript_of, watching
+from raftctl.commands.waiting.follow import TaskWatch, follow_task, transcript_of, watching
 from raftctl.commands.waiting.messages import after_submission, submitted_text, timed_out
 from raftd.errors import ExitCode, RaftdError
 
@@ -39,8 +39,8 @@ class AttachedProgram:
     After SIGTERM and SIGHUP, the program goes on without this command.
     """
 
-    def __init__(self, asked: Invocation, client: AsyncClient) -> None:
-        self._asked = asked
+    def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
+        self._options = options
         self._client = client
         self._interrupts = 0
         self._ended: Task | None = None
@@ -59,7 +59,7 @@ class AttachedProgram:
 
     async def _run(self, submission: Submission) -> int:
         is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
-        timeout_s = self._asked.given_timeout_s
+        timeout_s = self._options.given_timeout_s
         with caught_signals() as signals:
             task_id = await self._submit(for_waiting(self._client, submission, follow=True), signals)
             try:
@@ -80,7 +80,7 @@ class AttachedProgram:
 
     async def _submit(self, submission: Submission, signals: asyncio.Queue[int]) -> str:
         """Submit the task and return its id. After a signal, wait a little, so that `_react` can cancel the task."""
-        submitting = asyncio.create_task(send(self._asked, self._client, submission, prints_ids=False))
+        submitting = asyncio.create_task(send(self._options, self._client, submission, prints_ids=False))
         arriving = asyncio.create_task(signals.get())
         try:
             await asyncio.wait({submitting, arriving}, return_when=asyncio.FIRST_COMPLETED)
@@ -94,20 +94,20 @@ class AttachedProgram:
             submitting.cancel()
             await asyncio.gather(arriving, submitting, return_exceptions=True)
         [accepted] = submitting.result()
-        if self._asked.verbose:
-            output.say(self._asked, submitted_text(accepted))
+        if self._options.verbose:
+            output.say(self._options, submitted_text(accepted))
         return accepted.task_id
 
     async def _follow(self, task_id: str, signals: asyncio.Queue[int]) -> int:
         """Print the output until the program has ended, and handle signals. Return the exit status."""
-        asked, client = self._asked, self._client
-        with transcript_of(asked, task_id) as transcript:
+        options, client = self._options, self._client
+        with transcript_of(options, task_id) as transcript:
             async with (
-                watching(asked, client, task_id) as watch,
+                watching(options, client, task_id) as watch,
                 stop_when_stdout_closes(),
                 alongside(self._react(watch, signals)),
             ):
-                self._ended = task = await follow_task(asked, client, watch, transcript=transcript)
+                self._ended = task = await follow_task(options, client, watch, transcript=transcript)
             status, is_special = exit_status(task, was_interrupted=self._interrupts > 0)
             if status != ExitCode.INTERRUPTED:
                 transcript.check_end(task)
@@ -147,10 +147,10 @@ class AttachedProgram:
                 ):
                     grace = format_duration(watch.task.grace_ms)
                     output.say(
-                        self._asked, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"
+                        self._options, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"
                     )
         except RaftdError as error:
-            output.say(self._asked, f"{task_id} cannot be ended: {error.message}")
+            output.say(self._options, f"{task_id} cannot be ended: {error.message}")
 
     def _leave(self, task_id: str, number: int) -> int:
         """Say how to see what the program does, because this command ends before it. Return the exit status."""
@@ -158,7 +158,7 @@ class AttachedProgram:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
         else:
             text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
-        output.say(self._asked, text)
+        output.say(self._options, text)
         return 128 + number
 
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Sequence
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Submission
 from raftctl.commands.submit.arrays import array_for
-from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.common_mistakes import note_gpu_variables, refuse_misunderstood
+from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.files import with_files
-from raftctl.commands.submit.misunderstood import note_gpu_variables, refuse_misunderstood
 from raftctl.commands.submit.option_values import (
     backoff,
     check_resources,
@@ -28,55 +28,55 @@ _MAX_TASKS = (
 
 
 async def new_submission(
-    asked: Invocation, client: AsyncClient, options: TaskOptions, kind: str, args: Sequence[str]
+    options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, kind: str, args: Sequence[str]
 ) -> Submission:
     """Make the submission of a task or an array, and store its input files in the cluster.
 
     Raises:
         UsageError: an option has a wrong value.
     """
-    refuse_misunderstood(asked, kind, args)
-    _check_numbers(options)
-    if options.cron == "":  # usually a shell variable that is not set; the task must not run at once
+    refuse_misunderstood(options, kind, args)
+    _check_numbers(task_options)
+    if task_options.cron == "":  # usually a shell variable that is not set; the task must not run at once
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
-    earlier = EarlierWork(asked, client)
+    earlier = DependencyResolver(options, client)
     submission = Submission(
         kind=kind,
         args=tuple(args),
-        env=dict(pair("--env", text) for text in options.env or ()),
-        name=options.name,
-        priority=options.priority,
-        retries=options.retries,
-        backoff=backoff(options.backoff),
-        run_timeout_ms=duration_ms(options.run_timeout),
-        queue_timeout_ms=duration_ms(options.queue_timeout),
-        delay_ms=duration_ms(options.delay),
-        require=dict(pair("--require", text) for text in options.require or ()),
-        slots=options.slots,
-        cron=options.cron or "",
-        zone=options.zone,
-        replace=options.replace,
-        mem=options.mem,
-        gpus=options.gpus,
-        limits=limits(options.limit or ()),
-        grace_ms=grace_ms(options.grace),
-        after=await earlier.dependencies(options.after or (), options.after_each or ()),
-        array=array_for(asked, options, args),
-        request_id=options.request_id or new_request_id(),
-        outputs=tuple(options.outputs or ()),
-        literal_braces=options.literal_braces,
-        stdout=options.stdout,
-        stderr=options.stderr,
-        cwd=options.cwd or "",
-        inherit_env=tuple(options.inherit_env or ()),
+        env=dict(pair("--env", text) for text in task_options.env or ()),
+        name=task_options.name,
+        priority=task_options.priority,
+        retries=task_options.retries,
+        backoff=backoff(task_options.backoff),
+        run_timeout_ms=duration_ms(task_options.run_timeout),
+        queue_timeout_ms=duration_ms(task_options.queue_timeout),
+        delay_ms=duration_ms(task_options.delay),
+        require=dict(pair("--require", text) for text in task_options.require or ()),
+        slots=task_options.slots,
+        cron=task_options.cron or "",
+        zone=task_options.zone,
+        replace=task_options.replace,
+        mem=task_options.mem,
+        gpus=task_options.gpus,
+        limits=limits(task_options.limit or ()),
+        grace_ms=grace_ms(task_options.grace),
+        after=await earlier.dependencies(task_options.after or (), task_options.after_each or ()),
+        array=array_for(options, task_options, args),
+        request_id=task_options.request_id or new_request_id(),
+        outputs=tuple(task_options.outputs or ()),
+        literal_braces=task_options.literal_braces,
+        stdout=task_options.stdout,
+        stderr=task_options.stderr,
+        cwd=task_options.cwd or "",
+        inherit_env=tuple(task_options.inherit_env or ()),
     )
     check_resources(submission)
-    note_gpu_variables(asked, submission)
+    note_gpu_variables(options, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
         raise UsageError(
             f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
         )
-    return await with_files(asked, client, earlier, submission, options)
+    return await with_files(options, client, earlier, submission, task_options)
 
 
 def _check_numbers(options: TaskOptions) -> None:

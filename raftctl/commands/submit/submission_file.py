@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftctl.client.errors import InvalidRequest, NotFound
 from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from raftctl.client.wire import validate_submission
-from raftctl.commands.submit.earlier_work import EarlierWork, split_condition
+from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
 from raftctl.commands.submit.option_values import (
     array_range,
     backoff,
@@ -76,7 +76,9 @@ _PLAIN_KEYS = {name for name in Submission.__struct_fields__ if not name.endswit
 _PLAIN_KEYS -= {"payload", "complete_output", *_Written.__struct_fields__}
 
 
-async def from_file(path: str, earlier: EarlierWork, timeout_s: float | None) -> list[Submission] | Graph:
+async def from_file(
+    path: str, earlier: DependencyResolver, timeout_s: float | None
+) -> list[Submission] | Graph:
     """Read a file of submissions; ``-`` is stdin.
 
     Raises:
@@ -144,7 +146,7 @@ def _refuse_unknown_keys(document: Mapping[str, Any], known: Collection[str]) ->
         raise UsageError(f"unknown key {unknown[0]!r}", instead)
 
 
-async def _graph(document: Mapping[str, Any], name: str, earlier: EarlierWork) -> Graph:
+async def _graph(document: Mapping[str, Any], name: str, earlier: DependencyResolver) -> Graph:
     positions: dict[str, int] = {}
     with _naming(name):
         _refuse_unknown_keys(document, _WrittenGraph.__struct_fields__)
@@ -161,7 +163,7 @@ async def _graph(document: Mapping[str, Any], name: str, earlier: EarlierWork) -
     return Graph(tuple(tasks), name=graph.name, max_failures=graph.max_failures, request_id=graph.request_id)
 
 
-async def _task(document: Any, positions: Mapping[str, int], earlier: EarlierWork) -> GraphTask:
+async def _task(document: Any, positions: Mapping[str, int], earlier: DependencyResolver) -> GraphTask:
     """Read one submission.
 
     Args:

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
 from raftctl.discovery.defaults import task_defaults
@@ -16,12 +16,12 @@ from raftd.errors import InvalidRequest
 class UserDefaults:
     """What ``config.toml`` says about the cluster of a command."""
 
-    def __init__(self, asked: Invocation, client: AsyncClient) -> None:
+    def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._client = client
-        if asked.address is None:
-            self._chosen = task_defaults(asked.cluster_name(), "")
+        if options.address is None:
+            self._chosen = task_defaults(options.cluster_name(), "")
         else:
-            found = find_endpoints(asked.cluster, asked.address)
+            found = find_endpoints(options.cluster, options.address)
             self._chosen = task_defaults(found.cluster, found.join_file)
 
     def add_to(self, submission: Submission) -> Submission:

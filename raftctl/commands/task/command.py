@@ -10,16 +10,16 @@ from raftctl.base.durations import parse_duration_ms
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.ids import Want, named, newest_named
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import stop_when_stdout_closes
-from raftctl.client import names
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import stop_when_stdout_closes
+from raftctl.cli.selectors import IdKind, newest_named, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
+from raftctl.client.reads import selectors
 from raftctl.client.wire import refuse_hidden, refuse_schedule
-from raftctl.commands.task.affected import cancel_everything, show_affected, show_cancelled, show_paused
+from raftctl.commands.task.bulk import cancel_everything, show_affected, show_cancelled, show_paused
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
     Mine,
@@ -30,15 +30,15 @@ from raftctl.commands.task.listing import (
     print_for_programs,
 )
 from raftctl.commands.task.results import print_results, save_outputs
-from raftctl.commands.waiting.following import follow_several
+from raftctl.commands.waiting.bulk_read import describe_missing, read_each, read_tasks, refuse_missing
+from raftctl.commands.waiting.follow import follow_several
 from raftctl.commands.waiting.messages import submitted_text
-from raftctl.commands.waiting.printing import print_output, print_several, with_last_runs
 from raftctl.commands.waiting.progress import say_paused
-from raftctl.commands.waiting.reading import describe_missing, read_each, read_tasks, refuse_missing
+from raftctl.commands.waiting.task_output import print_output, print_several, with_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
 from raftctl.errors import CliError, UsageError
 
-app = Commands("List, explain, wait for, retry and cancel tasks.")
+app = CommandGroup("List, explain, wait for, retry and cancel tasks.")
 
 _IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
 Ids = Annotated[list[str], _IDS]
@@ -48,7 +48,7 @@ Stale = Annotated[bool, typer.Option("--stale", help="Ask any node; the answer m
 
 @app.command("list")
 async def list_(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
     state: Annotated[
@@ -84,15 +84,15 @@ async def list_(
       raftctl task list --since 1d --name 'exp*'
     """
     states, max_age_ms = _states(state), None if since is None else parse_duration_ms(since)
-    chosen = await named(client, ids or (), Want.ALL, stale=stale)
+    chosen = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
     if job:
-        chosen += await named(client, [job], Want.JOBS, stale=stale)
+        chosen += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
     owner = await chosen_owner(client, owner, mine=mine)
     selection = Selection(chosen, states, name, owner, stale, search, max_age_ms)
-    if asked.machine or asked.quiet:
-        await print_for_programs(asked, selection.tasks(client, limit))
+    if options.machine or options.quiet:
+        await print_for_programs(options, selection.tasks(client, limit))
     else:
-        await print_for_people(asked, client, selection, limit or DEFAULT_LIMIT)
+        await print_for_people(options, client, selection, limit or DEFAULT_LIMIT)
 
 
 def _states(options: list[str] | None) -> list[TaskState]:
@@ -106,16 +106,16 @@ def _states(options: list[str] | None) -> list[TaskState]:
 
 
 @app.command()
-async def info(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
+async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
     """Show tasks with their attempts and results.
 
     Examples:
       raftctl task info last
     """
-    task_ids = await named(client, ids, Want.TASKS, stale=stale)
+    task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
     output.emit(
-        asked,
+        options,
         output.one_or_all([views.data.task(task) for task in tasks]),
         [task.task_id for task in tasks],
         lambda: views.tasks.below_each_other([views.tasks.detail(task, now_ms(task.read)) for task in tasks]),
@@ -124,7 +124,7 @@ async def info(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale = 
 
 
 @app.command()
-async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Wait until tasks and jobs have ended.
 
     Exits with code 5 if a task has not succeeded, and with 124 after --timeout.
@@ -132,14 +132,14 @@ async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    ended = await wait_for_named(asked, client, await names.find(client, ids, runs=True))
-    await emit_tasks(asked, client, ended)
+    ended = await wait_for_named(options, client, await selectors.find(client, ids, runs=True))
+    await emit_tasks(options, client, ended)
     exit_if_failed(ended)
 
 
 @app.command()
 async def result(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: Ids,
     into: Annotated[
@@ -161,8 +161,8 @@ async def result(
       raftctl result last
       raftctl result j3 --into frames
     """
-    ids = await newest_named(asked, client, ids, runs=True)
-    task_ids = await named(client, ids, Want.TASKS)
+    ids = await newest_named(options, client, ids, runs=True)
+    task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
     refuse_hidden(*tasks)
     for task in tasks:
@@ -173,9 +173,9 @@ async def result(
             )
     try:
         if into:
-            await save_outputs(asked, client, tasks, into)
+            await save_outputs(options, client, tasks, into)
         else:
-            await print_results(asked, client, tasks)
+            await print_results(options, client, tasks)
     except TaskFailed:
         if missing := describe_missing(task_ids, tasks):
             output.print_error(f"warning: {missing}")
@@ -184,7 +184,7 @@ async def result(
 
 
 @app.command()
-async def explain(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
+async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
     """Explain why tasks do not run, and which nodes could run them.
 
     For a job, print each reason once, with the number of its tasks.
@@ -192,12 +192,12 @@ async def explain(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale
     Examples:
       raftctl task explain last
     """
-    task_ids = await named(client, ids, Want.TASKS, stale=stale)
+    task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
     found = [one async for _, one in read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))]
     is_many = len(task_ids) > len(ids)
     output.emit(
-        asked,
+        options,
         output.one_or_all([views.data.explanation(one) for one in found]),
         dict.fromkeys(node.node for one in found for node in one.nodes if node.available),
         lambda: (
@@ -210,12 +210,12 @@ async def explain(asked: Invocation, client: AsyncClient, ids: Ids, stale: Stale
     if not is_many:
         refuse_missing(task_ids, tasks)
     elif missing := len(task_ids) - len(tasks):
-        output.say(asked, f"and {count_of(missing, 'task')} without a record: deleted, or not created yet")
+        output.say(options, f"and {count_of(missing, 'task')} without a record: deleted, or not created yet")
 
 
 @app.command()
 async def retry(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: Ids,
     failed: Annotated[
@@ -239,7 +239,7 @@ async def retry(
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
-    chosen = await newest_named(asked, client, ids, own=True)
+    chosen = await newest_named(options, client, ids, own=True)
     if failed and (tasks := [ident for ident in chosen if not is_job(ident)]):
         raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
@@ -247,11 +247,11 @@ async def retry(
         for ident in chosen:
             accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
             if note := accepted[ident].note:
-                output.say(asked, f"note: {note}")
+                output.say(options, f"note: {note}")
     finally:
         if accepted:  # also after an error or Ctrl-C, so that the user does not submit these tasks twice
             output.emit(
-                asked,
+                options,
                 output.one_or_all(
                     [
                         views.data.accepted(new) | {"retry_of": old, "revived": list(new.revived)}
@@ -275,7 +275,7 @@ def _retried_text(old: str, new: Accepted) -> str:
 
 @app.command()
 async def purge(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
     older_than: Annotated[
@@ -298,11 +298,11 @@ async def purge(
         raise UsageError("give either task ids or --older-than", "raftctl task purge --older-than 1h")
     states = _states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
-    chosen = await named(client, ids or (), own=True)
+    chosen = await resolve_ids(client, ids or (), own=True)
     chosen += [one for ident in chosen if is_job(ident) for one in await _single_retries(client, ident)]
     purged = await client.purge(*dict.fromkeys(chosen), older_than_ms=age_ms, states=states)
     output.emit(
-        asked,
+        options,
         {
             "purged": purged.count,
             "refused": [{"id": ident, "error": str(error)} for ident, error in purged.refused],
@@ -333,7 +333,7 @@ async def _single_retries(client: AsyncClient, job_id: str) -> list[str]:
 
 @app.command()
 async def logs(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Continue until the task ends.")] = False,
@@ -361,18 +361,20 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        chosen = await with_last_runs(client, await named(client, ids or [names.LAST], runs=True))
+        chosen = await with_last_runs(client, await resolve_ids(client, ids or [selectors.LAST], runs=True))
         if follow:
-            await follow_several(asked, client, await named(client, chosen, Want.TASKS), attempt, tail)
+            await follow_several(
+                options, client, await resolve_ids(client, chosen, IdKind.TASKS), attempt, tail
+            )
         elif failed or len(chosen) > 1 or is_job(chosen[0]):
-            await print_several(asked, client, chosen, attempt, tail, failed_only=failed)
+            await print_several(options, client, chosen, attempt, tail, failed_only=failed)
         else:
-            await print_output(asked, client, chosen[0], attempt, tail=tail)
+            await print_output(options, client, chosen[0], attempt, tail=tail)
 
 
 @app.command()
 async def cancel(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: OptionalIds = None,
     mine: Annotated[bool, typer.Option("--mine", "--all", help="Cancel everything that you own.")] = False,
@@ -387,20 +389,20 @@ async def cancel(
     Examples:
       raftctl cancel last
     """
-    is_all = ids == [names.ALL]
+    is_all = ids == [selectors.ALL]
     if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
         raise UsageError(
             "name the tasks and jobs, or use either --mine or --all-owners",
             "raftctl cancel last, or raftctl cancel --mine",
         )
     if mine or all_owners or is_all:
-        await cancel_everything(asked, client, all_owners=all_owners)
+        await cancel_everything(options, client, all_owners=all_owners)
     else:
-        show_cancelled(asked, await client.cancel(*ids or ()))
+        show_cancelled(options, await client.cancel(*ids or ()))
 
 
 @app.command()
-async def pause(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Start no further tasks of jobs until `raftctl resume`.
 
     This takes effect within a moment. Running tasks go on. A paused schedule skips its times.
@@ -408,26 +410,26 @@ async def pause(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl pause last
     """
-    show_paused(asked, await client.pause(*ids), "paused")
+    show_paused(options, await client.pause(*ids), "paused")
 
 
 @app.command()
-async def resume(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Let paused tasks, jobs and schedules go on.
 
     Examples:
       raftctl resume last
     """
     replies = await client.resume(*ids)
-    show_paused(asked, replies, "resumed")
+    show_paused(options, replies, "resumed")
     for reply in replies:
         if is_job(reply.id) and (await client.job(reply.id)).paused:  # it reuses paused tasks
-            await say_paused(asked, client, reply.id)
+            await say_paused(options, client, reply.id)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option
 async def priority(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: Ids,
     number: Annotated[int, typer.Argument(metavar="N", help="Tasks with a higher priority start first.")],
@@ -449,4 +451,4 @@ async def priority(
         return f"{reply.id} has priority {number}"
 
     replies = await client.set_priority(*ids, priority=number)
-    show_affected(asked, replies, "changed_count", line)
+    show_affected(options, replies, "changed_count", line)

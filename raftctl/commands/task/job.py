@@ -8,17 +8,17 @@ import typer
 from raftctl import views
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
-from raftctl.cli.commands import Commands
-from raftctl.cli.ids import Want, named
-from raftctl.cli.options import Invocation
-from raftctl.client import names
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, now_ms
-from raftctl.commands.task.affected import show_cancelled
+from raftctl.client.reads import selectors
+from raftctl.commands.task.bulk import show_cancelled
 from raftctl.commands.task.listing import Mine, Owner, chosen_owner
 from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for_named
 
-app = Commands("List, wait for and cancel arrays and graphs of tasks.")
+app = CommandGroup("List, wait for and cancel arrays and graphs of tasks.")
 
 Ids = Annotated[
     list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last for the newest.")
@@ -27,7 +27,7 @@ Ids = Annotated[
 
 @app.command("list")
 async def list_(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     unfinished: Annotated[
         bool, typer.Option("--unfinished", help="Only jobs with tasks that have not ended.")
@@ -45,7 +45,7 @@ async def list_(
     newest = client.jobs(unfinished=unfinished, owner=owner, limit=limit, newest_first=True)
     jobs = [job async for job in newest][::-1]
     output.emit(
-        asked,
+        options,
         [views.data.job(job) for job in jobs],
         [job.job_id for job in jobs],
         lambda: views.tasks.jobs(jobs, now_ms(jobs[0].read if jobs else None)),
@@ -53,7 +53,7 @@ async def list_(
 
 
 @app.command()
-async def info(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Show how far jobs are, and why tasks have failed.
 
     A task stands for its job.
@@ -61,12 +61,14 @@ async def info(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job info last
     """
-    chosen = await named(client, ids, Want.JOBS)
+    chosen = await resolve_ids(client, ids, IdKind.JOBS)
     found = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in chosen]
-    await _emit(asked, client, chosen, found)
+    await _emit(options, client, chosen, found)
 
 
-async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]) -> None:
+async def _emit(
+    options: GlobalOptions, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]
+) -> None:
     """Print the details of jobs, and of tasks that are not part of a job."""
     values = []
     details: list[Any] = []
@@ -85,11 +87,11 @@ async def _emit(asked: Invocation, client: AsyncClient, ids: list[str], found: S
                 }
             )
             details.append(views.tasks.job(one, now_ms(one.read), failures))
-    output.emit(asked, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))
+    output.emit(options, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))
 
 
 @app.command()
-async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Wait until all tasks of jobs have ended.
 
     A task stands for its job. Exits with code 5 if a task has not succeeded, and with 124 after --timeout.
@@ -98,16 +100,20 @@ async def wait(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
       raftctl job wait last --timeout 1h
     """
     found = []
-    for one in await names.find(client, ids, runs=True, about_jobs=True):
-        found += [one] if one.name else await names.find(client, await named(client, one.ids, Want.JOBS))
-    ended = await wait_for_named(asked, client, found)
-    if asked.machine or asked.quiet:
-        await _emit(asked, client, list(map(names.id_of, ended)), ended)
+    for one in await selectors.find(client, ids, runs=True, about_jobs=True):
+        found += (
+            [one]
+            if one.name
+            else await selectors.find(client, await resolve_ids(client, one.ids, IdKind.JOBS))
+        )
+    ended = await wait_for_named(options, client, found)
+    if options.machine or options.quiet:
+        await _emit(options, client, list(map(selectors.id_of, ended)), ended)
     exit_if_failed(ended)
 
 
 @app.command()
-async def cancel(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
+async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """Cancel all tasks of jobs.
 
     If ID is a task, cancel only this task. Running tasks get SIGTERM, and SIGKILL if they do not end.
@@ -115,5 +121,5 @@ async def cancel(asked: Invocation, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job cancel last
     """
-    replies = await names.cancel(client, ids, lambda found: client.cancel(*found), about_jobs=True)
-    show_cancelled(asked, [reply for of_word in replies for reply in of_word])
+    replies = await selectors.cancel(client, ids, lambda found: client.cancel(*found), about_jobs=True)
+    show_cancelled(options, [reply for of_word in replies for reply in of_word])

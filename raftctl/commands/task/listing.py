@@ -13,7 +13,7 @@ from raftctl import views
 from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import printable, to_json
 from raftctl.cli import output
-from raftctl.cli.options import Invocation, OutputFormat
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.placeholders import from_utf8
@@ -84,15 +84,15 @@ class Selection:
             yield task
 
 
-async def print_for_programs(asked: Invocation, tasks: AsyncIterator[Task]) -> None:
+async def print_for_programs(options: GlobalOptions, tasks: AsyncIterator[Task]) -> None:
     """Print each task when it arrives. The whole output is one JSON array, or one id per line.
 
     CSV is printed at the end, because its header needs the names of all values.
     """
-    if asked.format is OutputFormat.CSV:
+    if options.format is OutputFormat.CSV:
         _print_csv([views.data.row(task) async for task in tasks])
         return
-    if asked.format is not OutputFormat.JSON:
+    if options.format is not OutputFormat.JSON:
         async for task in tasks:
             output.write_data(task.task_id + "\n")
         return
@@ -117,12 +117,14 @@ def _escaped(cell: str) -> str:
     return re.sub(r"[^\t\n]+", lambda found: printable(found[0]), from_utf8(cell))
 
 
-async def print_for_people(asked: Invocation, client: AsyncClient, selection: Selection, limit: int) -> None:
+async def print_for_people(
+    options: GlobalOptions, client: AsyncClient, selection: Selection, limit: int
+) -> None:
     """Print a line for each of the newest tasks, and say if there are older ones."""
     found = [task async for task in selection.tasks(client, limit + 1)]
     if not found:
         stale = " (STALE: this node may not know the latest ones)" if selection.stale else ""
-        output.say(asked, f"no tasks{stale}")
+        output.say(options, f"no tasks{stale}")
         return
     tasks, read = found[-limit:], found[0].read
     console, width = output.console(), output.width_for_lines()
@@ -137,4 +139,4 @@ async def print_for_people(asked: Invocation, client: AsyncClient, selection: Se
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(found) > limit:
-        output.say(asked, f"there are older tasks: use --limit {limit * 10}, or -o json for all")
+        output.say(options, f"there are older tasks: use --limit {limit * 10}, or -o json for all")

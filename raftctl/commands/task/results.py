@@ -8,45 +8,45 @@ from pathlib import Path
 from raftctl import views
 from raftctl.base.text import printable
 from raftctl.cli import interrupts, output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
-from raftctl.commands.render.picture import MAGIC, SUFFIXES, Picture, read_tile, write_picture
+from raftctl.commands.render.image import MAGIC, SUFFIXES, Picture, read_tile, write_picture
+from raftctl.commands.waiting.bulk_read import read_each, these_have
 from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.reading import read_each, these_have
 from raftctl.errors import CliError, UsageError, naming_file
 
 
-async def print_results(asked: Invocation, client: AsyncClient, tasks: Sequence[Task]) -> None:
+async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
     """Print the results of ended tasks, or write the result of one to the file of ``-o``.
 
     Raises:
         TaskFailed: a task has not succeeded. The results of the others were printed.
     """
-    if asked.output_file is not None and len(tasks) > 1:
+    if options.output_file is not None and len(tasks) > 1:
         raise UsageError(
-            f"-o {asked.output_file} can hold the result of one task, not of {len(tasks)}",
-            f"raftctl result {tasks[0].task_id} -o {asked.output_file}",
+            f"-o {options.output_file} can hold the result of one task, not of {len(tasks)}",
+            f"raftctl result {tasks[0].task_id} -o {options.output_file}",
         )
     # For a single task that has failed, `result` raises an error with its reason.
     wanted = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results = {}
     async for task, content in read_each(wanted, client.result):
         with interrupts.raising():  # the program that reads stdout may be slow
-            if asked.machine:
+            if options.machine:
                 results[task.task_id] = views.data.result(TaskResult(inline=content, blob=None))
-            elif (file := asked.output_file) is not None:
+            elif (file := options.output_file) is not None:
                 with naming_file(file):
                     _write_result(content, file)
-                output.say(asked, f"wrote {file.stat().st_size} bytes to {file}")
+                output.say(options, f"wrote {file.stat().st_size} bytes to {file}")
             else:
                 _print_result(task.task_id, content)
-    if asked.machine:
+    if options.machine:
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
         with interrupts.raising():
-            output.emit(asked, output.one_or_all(values), results, lambda: "")
+            output.emit(options, output.one_or_all(values), results, lambda: "")
     _refuse_failed(tasks, "no result, because only tasks that succeed have one")
 
 
@@ -80,7 +80,7 @@ def _print_result(task_id: str, content: bytes) -> None:
         output.write_data("\n")
 
 
-async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[Task], into: str) -> None:
+async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], into: str) -> None:
     """Write the output files of the tasks that succeeded to a directory.
 
     Args:
@@ -97,12 +97,12 @@ async def save_outputs(asked: Invocation, client: AsyncClient, tasks: Sequence[T
                 f"{succeeded[0].task_id} has returned no files",
                 "raftctl run --out 'frame_*.png' ... collects files",
             )
-        downloads = Downloads(asked, client, into, None)
+        downloads = Downloads(options, client, into, None)
         for task in succeeded:  # before anything is written
             downloads.check(task)
         written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
         output.emit(
-            asked,
+            options,
             output.one_or_all([{"task_id": task_id, "files": paths} for task_id, paths in written.items()]),
             [path for paths in written.values() for path in paths],
             downloads.summary,

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftctl import views
 from raftctl.base.text import count_of, printable
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.models import Submission, Task, TaskState
@@ -34,9 +34,9 @@ class Downloads:
     """
 
     def __init__(
-        self, asked: Invocation, client: AsyncClient, into: str, submission: Submission | None
+        self, options: GlobalOptions, client: AsyncClient, into: str, submission: Submission | None
     ) -> None:
-        self._asked = asked
+        self._options = options
         self._client = client
         self._into = into
         self._submission = submission
@@ -85,7 +85,7 @@ class Downloads:
         self._kept.update(destination.kept)
         for path in destination.kept:
             text = f"kept {printable(str(path))}, which differs from the result of {task.task_id}"
-            output.say(self._asked, f"note: {text}; to get that, delete the file and repeat the command")
+            output.say(self._options, f"note: {text}; to get that, delete the file and repeat the command")
         if left_out := destination.left_out:
             text = f"{task.task_id} has returned {printable(min(left_out))}, which --out does not name"
             if task.task_id not in self.earlier:
@@ -115,7 +115,7 @@ class Downloads:
         try:
             await self.save(task)
         except asyncio.CancelledError:
-            output.say(self._asked, f"not all files were written; to get them: {again}")
+            output.say(self._options, f"not all files were written; to get them: {again}")
             raise
         except OSError as error:
             self._failures.append(CliError(system_error(error), again))
@@ -124,18 +124,18 @@ class Downloads:
         else:
             return
         if task.job_id and len(self._failures) == 1:  # the job may run for hours
-            output.say(self._asked, f"note: {self._failures[0].message}; the other tasks go on")
+            output.say(self._options, f"note: {self._failures[0].message}; the other tasks go on")
 
     def finish(self) -> None:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
         if self._saved:
-            output.say(self._asked, self.summary())
+            output.say(self._options, self.summary())
         if task_id := self._with_deleted_files:
             text = f"the new files of {task_id} were deleted with its temporary directory"
-            output.say(self._asked, f"note: {text}; to get them, run it again with --out NAME")
+            output.say(self._options, f"note: {text}; to get them, run it again with --out NAME")
         if self._left_out:
             tasks = count_of(len(self._left_out), "earlier task")
-            output.say(self._asked, f"note: some files of {tasks} were left out: {self._left_out[0]}")
+            output.say(self._options, f"note: some files of {tasks} were left out: {self._left_out[0]}")
         if self._failures:
             first, tasks = self._failures[0], count_of(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)

@@ -9,7 +9,7 @@ from itertools import islice
 from raftctl import views
 from raftctl.base.text import printable
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
@@ -54,20 +54,20 @@ def timed_out(ident: str, timeout_s: float | None, *, others: int = 0, follows: 
     return WaitTimedOut(f"timed out after {timeout_s:g} s; {left} still in the cluster", again)
 
 
-def say_continues(asked: Invocation, ids: Sequence[str]) -> None:
+def say_continues(options: GlobalOptions, ids: Sequence[str]) -> None:
     """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
     if not ids:
         return
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.say(asked, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
+    output.say(options, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
 
 
-def warn_accepted(asked: Invocation, accepted: Iterable[Accepted]) -> None:
+def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
     """Print the cluster's warnings about submissions. They announce lost results, so ``-q`` does not hide them."""
     for reply in accepted:
         if reply.note:
-            output.print_error(asked.with_cluster_option(f"warning: {reply.note}"))
+            output.print_error(options.with_cluster_option(f"warning: {reply.note}"))
 
 
 def warn_evicted(job: Job) -> None:
@@ -76,14 +76,14 @@ def warn_evicted(job: Job) -> None:
         output.print_error(f"warning: {job.job_id}: {views.tasks.evicted(job)}")
 
 
-def note_dates(asked: Invocation, submitted: Iterable[tuple[Submission, str]]) -> None:
+def note_dates(options: GlobalOptions, submitted: Iterable[tuple[Submission, str]]) -> None:
     """Print the zone and the next three dates of each schedule among the submitted tasks."""
     for submission, task_id in submitted:
         if submission.cron:
             zone = submission.zone or cron.local_zone()
             dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
             dates = ", ".join(cron.format_timestamp(date_ms, zone) for date_ms in dates_ms)
-            output.say(asked, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
+            output.say(options, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
 
 
 EXPLAIN_S = 1.0
@@ -92,7 +92,7 @@ _DIVIDED = "the nodes of a local cluster divide the machine; for one node with a
 
 
 async def note_problems(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     submitted: Iterable[tuple[Submission, str]],
     *,
@@ -107,7 +107,7 @@ async def note_problems(
     Args:
         waits: whether the command waits for the tasks. It then prints how they end, so a note about that is not needed.
     """
-    if asked.quiet:
+    if options.quiet:
         return
     needs: dict[tuple[object, ...], str] = {}
     for submission, task_id in submitted:
@@ -125,21 +125,21 @@ async def note_problems(
         return
     for explanation in found:
         if explanation.task.state is TaskState.CANCELLED and not waits:
-            output.say(asked, f"note: {views.tasks.ending(explanation.task)}")
+            output.say(options, f"note: {views.tasks.ending(explanation.task)}")
         elif explanation.task.paused or (
             explanation.nodes and not any(one.fits for one in explanation.nodes)
         ):
-            await say_why_waiting(asked, client, explanation, "note: ")
+            await say_why_waiting(options, client, explanation, "note: ")
 
 
 async def say_why_waiting(
-    asked: Invocation, client: AsyncClient, found: Explanation, start: str = ""
+    options: GlobalOptions, client: AsyncClient, found: Explanation, start: str = ""
 ) -> None:
     """Print why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
     task_id = found.task.task_id
     explain = f"raftctl task explain {task_id}"
     if not found.nodes or any(one.fits for one in found.nodes):
-        output.say(asked, f"{start}{found.summary}; for details: {explain}")
+        output.say(options, f"{start}{found.summary}; for details: {explain}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
@@ -148,6 +148,6 @@ async def say_why_waiting(
     too_large = resources.too_large(found.task, nodes)
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
     why = f" ({printable(too_large or ', '.join(common))})" if too_large or common else ""
-    output.say(asked, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
+    output.say(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
-        output.say(asked, f"note: {_DIVIDED}")
+        output.say(options, f"note: {_DIVIDED}")

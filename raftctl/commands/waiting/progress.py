@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import alongside
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.progress import WIDTH, TaskProgress, bar, rough_time
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
-from raftctl.client.progress import WIDTH, TaskProgress, bar, rough_time
-from raftctl.commands.waiting.reading import read_tasks
+from raftctl.commands.waiting.bulk_read import read_tasks
 from raftd.errors import RaftdError
 
 if TYPE_CHECKING:
@@ -37,12 +37,12 @@ Look = Callable[[], Awaitable["RenderableType"]]
 
 @asynccontextmanager
 async def showing_progress(
-    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
     """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `ended`."""
-    with output.live_line(asked) as show:
+    with output.live_line(options) as show:
         if show is None:
-            async with alongside(_note_pause(asked, client, ids, ended)):
+            async with alongside(_note_pause(options, client, ids, ended)):
                 yield
             return
         is_one_task = len(ids) == 1 and not is_job(ids[0])
@@ -52,7 +52,7 @@ async def showing_progress(
 
 
 async def _note_pause(
-    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
 ) -> None:
     """Say once if the work is paused, because the wait would otherwise go on for ever without a word."""
     delay_s = LOOK_EVERY_S
@@ -60,11 +60,11 @@ async def _note_pause(
         await asyncio.sleep(delay_s := min(2 * delay_s, LONGEST_LOOK_S))
         with suppress(RaftdError):  # the wait itself gets the same error, and handles it
             if ident := await _first_paused(client, [one for one in ids if one not in ended]):
-                await say_paused(asked, client, ident)
+                await say_paused(options, client, ident)
                 return
 
 
-async def say_paused(asked: Invocation, client: AsyncClient, ident: str) -> None:
+async def say_paused(options: GlobalOptions, client: AsyncClient, ident: str) -> None:
     """Say that a task or job is paused, and how to resume it."""
     paused: set[str] = set()
     # Resuming a job does not reach the tasks that it reuses, so name their own jobs.
@@ -72,7 +72,7 @@ async def say_paused(asked: Invocation, client: AsyncClient, ident: str) -> None
         tasks = await read_tasks(client, await client.current_task_ids(ident))
         paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
     ids = " ".join(sorted(paused)) or ident
-    output.say(asked, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
+    output.say(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
 
 
 async def _first_paused(client: AsyncClient, ids: Sequence[str]) -> str:

@@ -7,7 +7,7 @@ bytes, the part that was printed is skipped. But often it writes something else,
 - Programs read any other stdout, and must not get a mixture of two attempts. They get nothing more, and the command
   fails when the task has ended (`ExactStream`).
 
-`raftctl.commands.waiting.following` reads and prints.
+`raftctl.commands.waiting.follow` reads and prints.
 """
 
 import os

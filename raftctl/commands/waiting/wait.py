@@ -10,14 +10,15 @@ from raftctl import views
 from raftctl.base.identifiers import is_job, number_of
 from raftctl.base.text import count_of
 from raftctl.cli import output
-from raftctl.cli.ids import note_meanings
-from raftctl.cli.options import Invocation
-from raftctl.cli.running import task_group
-from raftctl.client import names
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import task_group
+from raftctl.cli.selectors import note_meanings
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
+from raftctl.client.reads import selectors
+from raftctl.commands.waiting.bulk_read import refuse_missing
 from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.following import follow_task, transcript_of, watching
+from raftctl.commands.waiting.follow import follow_task, transcript_of, watching
 from raftctl.commands.waiting.messages import (
     after_submission,
     note_problems,
@@ -25,10 +26,9 @@ from raftctl.commands.waiting.messages import (
     timed_out,
     warn_evicted,
 )
-from raftctl.commands.waiting.printing import print_when_ended, refuse_incomplete
 from raftctl.commands.waiting.progress import showing_progress
-from raftctl.commands.waiting.reading import refuse_missing
-from raftctl.views.reasons import Failures, group, more_memory
+from raftctl.commands.waiting.task_output import print_when_ended, refuse_incomplete
+from raftctl.views.failure_groups import Failures, group, more_memory
 from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
 JOBS_AT_ONCE = 16
@@ -39,22 +39,24 @@ MAX_FAILURES = 10_000
 
 
 async def wait_for_named(
-    asked: Invocation, client: AsyncClient, found: Sequence[names.Meaning]
+    options: GlobalOptions, client: AsyncClient, found: Sequence[selectors.Resolution]
 ) -> list[Task | Job]:
     """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
-    note_meanings(asked, found)
+    note_meanings(options, found)
     for meant in found:
         if meant.name:
-            await _note_older_failure(asked, client, meant)
-    awaited = names.Awaited(client, found)
+            await _note_older_failure(options, client, meant)
+    awaited = selectors.Awaited(client, found)
     ended = {
-        names.id_of(one): one
-        for one in await wait_for(asked, client, await awaited.next(), more=awaited.next)
+        selectors.id_of(one): one
+        for one in await wait_for(options, client, await awaited.next(), more=awaited.next)
     }
     return [ended[ident] for ident in awaited.counted]
 
 
-async def _note_older_failure(asked: Invocation, client: AsyncClient, meant: names.Meaning) -> None:
+async def _note_older_failure(
+    options: GlobalOptions, client: AsyncClient, meant: selectors.Resolution
+) -> None:
     failed = client.tasks(
         name=meant.name,
         owner=meant.owner,
@@ -69,14 +71,14 @@ async def _note_older_failure(asked: Invocation, client: AsyncClient, meant: nam
         )
         if is_older and not task.replaced_by:
             output.say(
-                asked,
+                options,
                 f"note: the older task {task.task_id} with this name has failed, which does not count here; "
                 "to get one outcome for several tasks, submit them as an array",
             )
 
 
 async def wait_for(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: Sequence[str],
     *,
@@ -106,42 +108,44 @@ async def wait_for(
     def left() -> list[str]:
         return [ident for ident in ids if ident not in ended]
 
-    timeout_s = asked.given_timeout_s
+    timeout_s = options.given_timeout_s
     try:
         if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
-            await note_problems(asked, client, submitted, waits=True)
+            await note_problems(options, client, submitted, waits=True)
         async with asyncio.timeout(timeout_s):
             await (
-                _follow(asked, client, ids, ended, downloads) if follow else _watch(asked, client, ids, ended)
+                _follow(options, client, ids, ended, downloads)
+                if follow
+                else _watch(options, client, ids, ended)
             )
             while more is not None and (new := await more()):
                 ids = [*ids, *new]
-                await _watch(asked, client, new, ended)
+                await _watch(options, client, new, ended)
     except TimeoutError:
         first, *others = left() or ids or ["the work"]
         raise timed_out(first, timeout_s, others=len(others), follows=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
         if cancel:
-            await _cancel(asked, client, left())
+            await _cancel(options, client, left())
         elif isinstance(reason, asyncio.CancelledError):
-            say_continues(asked, left())
+            say_continues(options, left())
         raise
     except (RaftdError, OSError) as error:
         if not submitted or not left():
             raise
         if len(ids) == 1:
             raise after_submission(error, ids[0]) from error
-        say_continues(asked, left())
+        say_continues(options, left())
         raise
     return [ended[ident] for ident in ids]
 
 
 async def _watch(
-    asked: Invocation, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
 ) -> None:
     """Wait for tasks and jobs. When one of them ends, add it to `ended` and print its summary."""
-    is_silent = asked.machine or asked.quiet
+    is_silent = options.machine or options.quiet
     streams = asyncio.Semaphore(JOBS_AT_ONCE)
 
     def end_task(task: Task) -> None:
@@ -153,10 +157,10 @@ async def _watch(
         async with streams:  # the cluster sends only the end of the job, and nothing about its tasks
             ended[job_id] = job = await client.wait_job(job_id)
         if not is_silent:
-            await _summarize(asked, client, job, output.show)
+            await _summarize(options, client, job, output.show)
         warn_evicted(job)
 
-    async with showing_progress(asked, client, ids, ended), task_group() as watches:
+    async with showing_progress(options, client, ids, ended), task_group() as watches:
         for ident in ids:
             if is_job(ident):
                 watches.create_task(watch_job(ident))
@@ -164,12 +168,12 @@ async def _watch(
             await client.wait(
                 task_ids,
                 on_ended=end_task,
-                on_interruption=lambda why: output.say(asked, f"{why}: connecting to another node"),
+                on_interruption=lambda why: output.say(options, f"{why}: connecting to another node"),
             )
 
 
 async def _follow(
-    asked: Invocation,
+    options: GlobalOptions,
     client: AsyncClient,
     ids: Sequence[str],
     ended: dict[str, Task | Job],
@@ -178,17 +182,17 @@ async def _follow(
     """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
     [ident] = ids
     if not is_job(ident):
-        with transcript_of(asked, ident) as transcript:
-            async with watching(asked, client, ident) as watch:
-                ended[ident] = task = await follow_task(asked, client, watch, transcript=transcript)
+        with transcript_of(options, ident) as transcript:
+            async with watching(options, client, ident) as watch:
+                ended[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_end(task)
-        output.say(asked, views.tasks.ending(task))
+        output.say(options, views.tasks.ending(task))
         return
-    async with showing_progress(asked, client, ids, ended):
+    async with showing_progress(options, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
-        printed, incomplete = await print_when_ended(asked, client, task_ids, ident, downloads)
+        printed, incomplete = await print_when_ended(options, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
-    await _summarize(asked, client, job, partial(output.say, asked))
+    await _summarize(options, client, job, partial(output.say, options))
     refuse_incomplete(incomplete)
     if job.succeeded == job.total:
         refuse_missing(task_ids, printed)
@@ -196,7 +200,9 @@ async def _follow(
         warn_evicted(job)
 
 
-async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Callable[[str], None]) -> None:
+async def _summarize(
+    options: GlobalOptions, client: AsyncClient, job: Job, show: Callable[[str], None]
+) -> None:
     """Print how the tasks of a job have ended, why some have failed, and how to run these again."""
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
     show(f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count))
@@ -206,24 +212,24 @@ async def _summarize(asked: Invocation, client: AsyncClient, job: Job, show: Cal
         for line in views.failures.groups(failures):
             show(line)
     except RaftdError as error:  # the job has ended in any case
-        output.say(asked, f"the reasons of the failures cannot be read: {error.message}")
+        output.say(options, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
         failed = [task for one in failures for task in one.tasks]
         # A graph cannot be retried as a whole.
         what = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.say(asked, f"to run the failed tasks again: raftctl retry {what}{more_memory(failed)}")
+        output.say(options, f"to run the failed tasks again: raftctl retry {what}{more_memory(failed)}")
 
 
-async def _cancel(asked: Invocation, client: AsyncClient, ids: Sequence[str]) -> None:
+async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
     """Cancel jobs, and print how to run the rest of them later. If this fails, or after Ctrl-C, they continue."""
     try:
         replies = await client.cancel(*ids)
     except (RaftdError, asyncio.CancelledError):
-        say_continues(asked, ids)
+        say_continues(options, ids)
         raise
     for reply in replies:
         again = f"to run them again: raftctl retry {reply.id} --failed"
-        output.say(asked, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
+        output.say(options, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
 
 
 async def failures_of(client: AsyncClient, job: Job) -> list[Failures]:
@@ -234,13 +240,13 @@ async def failures_of(client: AsyncClient, job: Job) -> list[Failures]:
     return group([task async for task in failed])
 
 
-async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
+async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
     """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data.
 
     Raises:
         TaskNotFound: all tasks have succeeded, but some were evicted. The others were printed.
     """
-    if not asked.machine:
+    if not options.machine:
         return
     tasks: dict[str, Task] = {}
     incomplete: list[str] = []
@@ -249,11 +255,11 @@ async def emit_tasks(asked: Invocation, client: AsyncClient, ended: Sequence[Tas
         if isinstance(one, Job) and len(found) < one.total:
             incomplete.append(one.job_id)
             output.say(
-                asked, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
+                options, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
             )
         tasks |= {task.task_id: task for task in sorted(found, key=lambda task: task.array_index or 0)}
     output.emit(
-        asked, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
+        options, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
     )
     if incomplete:
         exit_if_failed(ended)

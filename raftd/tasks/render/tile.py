@@ -1,6 +1,6 @@
 """Tile rendering with Mitsuba, and the binary tile format.
 
-Format version 1, as read by ``raftctl.commands.render.picture``. Integers are little-endian uint32:
+Format version 1, as read by ``raftctl.commands.render.image``. Integers are little-endian uint32:
 
 ======  ====  ==========================================================================
 offset  size  field

@@ -21,7 +21,7 @@ from raftctl import AsyncClient, RaftExecutor
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
-from raftctl.client.routing.failures import error_of
+from raftctl.client.routing.rpc_errors import error_of
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub

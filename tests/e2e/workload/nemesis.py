@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from random import Random
 
 from raftctl import Client
-from raftctl.cluster import cuts
-from raftctl.cluster.cuts import Pair
+from raftctl.cluster import partitions
+from raftctl.cluster.partitions import Pair
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import is_alive, send_signal, wait_gone
 from tests.e2e.conftest import ProcessCluster
@@ -147,11 +147,15 @@ class Nemesis:
         return self._cut(f"cut {sender} -> {receiver}", (sender, receiver), self._cuts | {(sender, receiver)})
 
     def _isolate(self, victim: str, _: str) -> Fault:
-        return self._cut(f"isolate {victim}", (victim,), self._cuts | cuts.around([victim], self._nodes()))
+        return self._cut(
+            f"isolate {victim}", (victim,), self._cuts | partitions.around([victim], self._nodes())
+        )
 
     def _part(self, victim: str, other: str) -> Fault:
         few = (victim, other)
-        return self._cut(f"part {victim} {other} from the rest", few, cuts.partition([few], self._nodes()))
+        return self._cut(
+            f"part {victim} {other} from the rest", few, partitions.partition([few], self._nodes())
+        )
 
     def _cut(self, words: str, touched: tuple[str, ...], pairs: Iterable[Pair]) -> Fault:
         self._write_cuts(pairs)

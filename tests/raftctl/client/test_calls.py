@@ -19,13 +19,13 @@ import pytest
 
 from raftctl.client import errors, pickling
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import connection
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import driver as calls_module
+from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import message_of, new_request_id
 from raftctl.client.models import Submission
-from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftctl.client.sync_client import Client
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import scheduler_pb2 as pb

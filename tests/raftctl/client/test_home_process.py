@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from raftctl.client.home_process import program_name
 from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.process.identity import program_name
 from raftctl.client.sync_client import Client
 from raftd.tasks import surroundings
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -41,7 +41,7 @@ def test_every_submission_names_the_program(
 
 FORK = """
 import os
-from raftctl.client.home_process import program_name
+from raftctl.client.process.identity import program_name
 before = program_name()
 if child := os.fork():
     os.waitpid(child, 0)

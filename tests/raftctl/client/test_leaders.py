@@ -9,9 +9,9 @@ from contextlib import aclosing
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.waiting_notice import WaitingNotice
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
+from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb.admin_pb2 import WatchMembersRequest
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -46,7 +46,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
-    monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 60.0)
     async with client_of(cluster, timeout_s=60.0) as client:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
@@ -61,8 +61,8 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 async def test_a_slow_leader_gets_each_request_only_once(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FIRST_TRY_S", 60.0)
-    monkeypatch.setattr(limits, "ELECTION_S", 60.0)
+    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
     async with client_of(cluster, timeout_s=60.0) as client:
         reading = asyncio.ensure_future(read(client))
@@ -78,16 +78,16 @@ async def test_a_slow_leader_gets_each_request_only_once(
 async def test_clients_that_wait_send_nothing(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
-    monkeypatch.setattr(limits, "SILENCE_S", 0.02)
+    monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
+    monkeypatch.setattr(timeouts, "SILENCE_S", 0.02)
     silent_count = 0
 
-    def check(self: WaitingNotice) -> None:
+    def check(self: WaitNotifier) -> None:
         """Count how often a wait has noticed that no message has arrived."""
         nonlocal silent_count
         silent_count += 1
 
-    monkeypatch.setattr(WaitingNotice, "check", check)
+    monkeypatch.setattr(WaitNotifier, "check", check)
     async with client_of(cluster) as client:
         await submit(client)
         job = await client.submit(Submission("noop", array=ArrayRange(0, 1)))

@@ -11,8 +11,8 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
-from raftctl.client.reads import raft_watching
-from raftctl.client.routing.survey import shift_between
+from raftctl.client.reads import raft_watch
+from raftctl.client.routing.probe import shift_between
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -56,8 +56,8 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
 async def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_watching, "RECONNECT_PAUSE_S", 0.02)
-    monkeypatch.setattr(raft_watching, "COLLECT_S", 0.01)
+    monkeypatch.setattr(raft_watch, "RECONNECT_PAUSE_S", 0.02)
+    monkeypatch.setattr(raft_watch, "COLLECT_S", 0.01)
     seen: list[RaftEvent] = []
     silent: list[str] = []
 

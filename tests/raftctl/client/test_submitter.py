@@ -12,7 +12,7 @@ from raftctl.client import wire
 from raftctl.client.calls.requests import BATCH_BYTES, MAX_BYTES, in_batches, messages_of, new_request_id
 from raftctl.client.errors import PayloadTooLarge
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.program.surroundings import ProgramSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftd.pb import scheduler_pb2 as pb
 
 ARRAY = Submission("noop", array=ArrayRange(0, 9_999))

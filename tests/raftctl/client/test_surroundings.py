@@ -16,9 +16,9 @@ from msgspec import msgpack
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.program import modules as program_module
-from raftctl.client.program import surroundings as surroundings_module
+from raftctl.client.program import runtime_env as surroundings_module
 from raftctl.client.program.modules import Program
-from raftctl.client.program.surroundings import ProgramSurroundings, file_system
+from raftctl.client.program.runtime_env import ProgramSurroundings, file_system
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
@@ -168,7 +168,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"# {name}")
     # Use a new object, because the old one remembers the modules that earlier tests have sent.
-    monkeypatch.setattr("raftctl.client.program.surroundings.PROGRAM", Program())
+    monkeypatch.setattr("raftctl.client.program.runtime_env.PROGRAM", Program())
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     yield tmp_path

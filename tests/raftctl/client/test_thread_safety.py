@@ -16,15 +16,15 @@ from typing import Any
 import pytest
 
 from raftctl import Client
-from raftctl.client import home_process
-from raftctl.client.calls.arrays import NamedMap
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.futures import Completer, Future, completed, settled
+from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.errors import ClientClosed
-from raftctl.client.program import surroundings
+from raftctl.client.process import identity
+from raftctl.client.program import runtime_env
 from raftctl.client.program.main_program import Main
 from raftctl.client.program.modules import Program
-from raftctl.client.program.surroundings import ProgramSurroundings, SentSurroundings
+from raftctl.client.program.runtime_env import ProgramSurroundings, SentSurroundings
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.kills import in_new_process
@@ -65,7 +65,7 @@ def test_concurrent_first_calls_both_send_the_main_program(
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(Main.refresh):
-        monkeypatch.setattr(surroundings, "MAIN", Main())
+        monkeypatch.setattr(runtime_env, "MAIN", Main())
         for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(sent).main
             assert program is not None
@@ -77,7 +77,7 @@ def test_concurrent_first_calls_both_send_the_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for race in races(Program.refresh):
-        monkeypatch.setattr(surroundings, "PROGRAM", Program())
+        monkeypatch.setattr(runtime_env, "PROGRAM", Program())
         for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             assert __file__ in decode(sent).sources
 
@@ -110,10 +110,10 @@ def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_
 
 
 def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    for number, race in enumerate(races(home_process.new_name), 1):
+    for number, race in enumerate(races(identity.new_name), 1):
         with monkeypatch.context() as patch:
             patch.setattr(os, "getpid", partial(int, -number))  # a process that has no name yet
-            first, second = race.run(home_process.program_name, home_process.program_name)
+            first, second = race.run(identity.program_name, identity.program_name)
         assert first == second
 
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from raftctl.client import errors
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
+from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.tries import Tries
 from raftctl.discovery.endpoints import Endpoints
 from tests.raftctl.harness.cluster import CERTIFICATES
 
@@ -35,7 +35,7 @@ def pauses_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return noted
 
 
-async def fail(tries: Tries, *failures: errors.RaftdError) -> list[str]:
+async def fail(tries: Failover, *failures: errors.RaftdError) -> list[str]:
     """Let one try fail with each error. Return the addresses that were tried."""
     tried = []
     for failure in failures:
@@ -46,18 +46,18 @@ async def fail(tries: Tries, *failures: errors.RaftdError) -> list[str]:
 
 async def test_pauses_and_time_limits_grow_with_each_round(router: Router, pauses_s: list[float]) -> None:
     """The clients of a cluster that is down must not keep their machines busy, and slow nodes must get their time."""
-    tries = Tries(router)
+    tries = Failover(router)
     assert await fail(tries, *[errors.NoLeader("no")] * 24) == ADDRESSES * 8
-    assert tries.probe_s == tries.answer_s == limits.LONGEST_TRY_S
+    assert tries.probe_s == tries.answer_s == timeouts.LONGEST_TRY_S
     assert len(pauses_s) == 8
-    assert pauses_s[0] <= limits.FIRST_PAUSE_S
-    assert limits.LONGEST_PAUSE_S / 2 <= pauses_s[-1] <= limits.LONGEST_PAUSE_S
+    assert pauses_s[0] <= timeouts.FIRST_PAUSE_S
+    assert timeouts.LONGEST_PAUSE_S / 2 <= pauses_s[-1] <= timeouts.LONGEST_PAUSE_S
 
 
 async def test_the_most_useful_error_is_raised_after_the_last_round(
     router: Router, pauses_s: list[float]
 ) -> None:
-    tries = Tries(router, rounds=1)
+    tries = Failover(router, rounds=1)
     await fail(tries, errors.NodeUnreachable("a"), errors.NoQuorum("b"))
     with pytest.raises(errors.NoQuorum):
         await fail(tries, errors.NoLeader("c"))
@@ -66,7 +66,7 @@ async def test_the_most_useful_error_is_raised_after_the_last_round(
 
 async def test_data_that_is_sent_again_is_not_progress(router: Router) -> None:
     """Otherwise, a stream that always breaks at the same place would be opened again forever, without a pause."""
-    tries, broken = Tries(router, rounds=1), errors.NodeUnreachable("broken")
+    tries, broken = Failover(router, rounds=1), errors.NodeUnreachable("broken")
     for position in (10, 20, 30, 40, 40):
         tries.progress(position)
         await fail(tries, broken)
@@ -79,5 +79,5 @@ async def test_only_the_leader_is_asked_while_another_change_is_pending(
     router: Router, pauses_s: list[float]
 ) -> None:
     """The other nodes would give the same answer, and a paused one would delay the change."""
-    assert await fail(Tries(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
+    assert await fail(Failover(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
     assert len(pauses_s) == 2

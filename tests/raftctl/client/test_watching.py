@@ -11,7 +11,7 @@ import pytest
 from raftctl.client import errors
 from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
 from raftctl.client.reads import task_output
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -38,7 +38,7 @@ async def test_a_watch_continues_on_another_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
-    monkeypatch.setattr(limits, "SILENCE_S", 60.0)
+    monkeypatch.setattr(timeouts, "SILENCE_S", 60.0)
     async with client_of(cluster) as client:
         seen: list[WatchBatch] = []
         take = seen.append

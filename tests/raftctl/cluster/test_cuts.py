@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.cluster.cuts import around, partition, sides
+from raftctl.cluster.partitions import around, partition, sides
 from raftctl.errors import UsageError
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.request import UpRequest
 from raftctl.cluster.spawn import run_options
+from raftctl.cluster.up_options import UpRequest
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError

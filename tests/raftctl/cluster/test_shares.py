@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftctl.cluster.shares import Share, Shares, divide, node_labels
+from raftctl.cluster.resource_split import Share, Shares, divide, node_labels
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.cli import dispatch
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
@@ -34,10 +34,10 @@ def test_an_option_overrides_a_variable_which_overrides_the_file(
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert shell("task", "info", "t1").out == "t1\n"
     assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
-    assert (Invocation().timeout_s(), Invocation().timeout_s(60.0)) == (30.0, 60.0)
-    assert Invocation(given_timeout_s=0.5).timeout_s() == 0.5
+    assert (GlobalOptions().timeout_s(), GlobalOptions().timeout_s(60.0)) == (30.0, 60.0)
+    assert GlobalOptions(given_timeout_s=0.5).timeout_s() == 0.5
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
-    assert Invocation().cluster_name() == "test"
+    assert GlobalOptions().cluster_name() == "test"
 
 
 def test_a_change_keeps_the_rest_of_the_file() -> None:
@@ -87,7 +87,7 @@ def test_use_takes_a_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tm
     assert dispatch.run(["submit", "noop"]) == 0
     assert dispatch.run(["cluster", "down"]) == ExitCode.USAGE
     monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
-    assert Invocation().cluster_name() == "other"
+    assert GlobalOptions().cluster_name() == "other"
 
 
 def test_defaults_hold_for_one_cluster_and_for_tasks_that_accept_them(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.user import user_name
+from raftctl.client.process.user import user_name
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Occupy

@@ -13,11 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cli import output
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
-from raftctl.commands.waiting import following as _following
-from raftctl.commands.waiting.following import Printer, TaskWatch, follow_task, transcript_of
+from raftctl.commands.waiting import follow as _following
+from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, transcript_of
 from raftctl.commands.waiting.transcript import OutputDiffers, Transcript
 from tests.raftctl.views.samples import attempt, task
 from tests.threads import BLOCKED_S
@@ -65,8 +65,8 @@ def ended(*earlier: Attempt) -> Task:
 
 async def follow(client: Any) -> Task:
     """Print the output of the task, and return its last record."""
-    with transcript_of(Invocation(), "t1") as transcript:
-        last = await follow_task(Invocation(), client, client.watch, transcript=transcript)
+    with transcript_of(GlobalOptions(), "t1") as transcript:
+        last = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
         transcript.check_end(last)
         return last
 
@@ -159,7 +159,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
             return super().take(chunk)
 
     transcript = SlowTranscript("t1", print, is_terminal=False)
-    await follow_task(Invocation(), client, client.watch, transcript=transcript)
+    await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
     assert capfdbinary.readouterr().out == b"one two"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli import parsing, root
+from raftctl.cli import hint_validation, root
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
 from raftd.tasks import registry
@@ -38,7 +38,7 @@ def every_command() -> Iterator[tuple[str, Any]]:
 
 def check_example(line: str) -> str:
     """Parse an example, as if it was typed. Return the name of its command."""
-    context = parsing.parse(shlex.split(line)[1:])  # raises the error that raftctl would report
+    context = hint_validation.parse(shlex.split(line)[1:])  # raises the error that raftctl would report
     return str(context.command_path).removeprefix("raftctl ")
 
 

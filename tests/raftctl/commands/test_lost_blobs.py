@@ -138,7 +138,7 @@ async def test_a_lost_environment_is_sent_again(cluster: ThreadedCluster) -> Non
 async def test_uploads_are_renewed_until_they_are_submitted(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.uploads.RENEW_S", 0.01)
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_S", 0.01)
     async with AsyncClient(cluster.endpoints) as client:
         files = await client.upload_files("data.bin")
         await eventually(lambda: cluster.asked("BlobRecord") >= 3, DEADLINE_S, "renewals")
@@ -150,7 +150,7 @@ async def test_uploads_are_renewed_until_they_are_submitted(
 async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.uploads.RENEW_S", 0.01)
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_S", 0.01)
 
     def is_renewed() -> bool:
         return any(one.blob.digest == DIGEST for one in cluster.requests("BlobRecord"))

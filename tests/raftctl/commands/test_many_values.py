@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.reads import task_output
-from raftctl.commands.task import affected
+from raftctl.commands.task import bulk
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
@@ -151,7 +151,7 @@ def test_cancel_all_cancels_what_runs_last(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among the others, the newest is first: it may wait for the end of an older one."""
-    monkeypatch.setattr(affected, "_TOGETHER", 1)
+    monkeypatch.setattr(bulk, "_TOGETHER", 1)
     for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
         shell("submit", "noop", *words)
     cluster.start("t1")

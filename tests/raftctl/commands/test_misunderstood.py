@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli.options import Invocation
-from raftctl.commands.submit.misunderstood import note_terminal
-from raftctl.discovery.choice import check_cluster_name
+from raftctl.cli.options import GlobalOptions
+from raftctl.commands.submit.common_mistakes import note_terminal
+from raftctl.discovery.target import check_cluster_name
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.commands.conftest import Shell
@@ -46,7 +46,7 @@ def test_a_variable_before_the_program_is_an_option(shell: Shell) -> None:
 
 
 def test_a_program_that_needs_a_terminal_is_explained(capsys: pytest.CaptureFixture[str]) -> None:
-    asked = Invocation(("run", "bash"))
+    asked = GlobalOptions(("run", "bash"))
     note_terminal(asked, ["bash", "build.sh"])
     assert capsys.readouterr().err == ""
     note_terminal(asked, ["bash"])

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from raftctl import AsyncClient, Client, Submission
-from raftctl.client import names
 from raftctl.client.models import Task
-from raftctl.client.user import user_name
+from raftctl.client.process.user import user_name
+from raftctl.client.reads import selectors
 from raftd.errors import InvalidRequest, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, MarkStopping
@@ -86,7 +86,7 @@ def test_a_job_that_the_newest_continues_does_not_count(shell: Shell, cluster: T
 def test_a_wait_notes_an_older_failure_and_a_high_age(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(names, "OLD_MS", -60_000)
+    monkeypatch.setattr(selectors, "OLD_MS", -60_000)
     submit(shell, "", "")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.commands.submit.resuming import resume
+from raftctl.commands.submit.resume import resume
 from raftctl.commands.waiting.downloads import Downloads
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -150,7 +150,7 @@ def test_an_interrupted_download_says_how_to_get_the_files(
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
             fetching = asyncio.create_task(
-                Downloads(Invocation(), client, ".", None).fetch(await client.task("t1"))
+                Downloads(GlobalOptions(), client, ".", None).fetch(await client.task("t1"))
             )
             asyncio.get_running_loop().call_soon(fetching.cancel)
             await asyncio.wait([fetching])
@@ -262,7 +262,7 @@ async def test_two_resumes_at_once_submit_each_value_once(cluster: ThreadedClust
     async def one(values: str) -> None:
         submission = Submission("shell", ("{}",), name="sweep", array=ArrayRange.each(list(values)))
         async with AsyncClient(cluster.endpoints) as client:
-            await resume(Invocation(quiet=True), client, submission, "", None)
+            await resume(GlobalOptions(quiet=True), client, submission, "", None)
 
     await asyncio.gather(one("ab"), one(other))
     assert sorted(commands(cluster)) == sorted({*"ab", *other})

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
-from raftctl.commands.waiting import following, progress
+from raftctl.commands.waiting import follow, progress
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 from tests.support import eventually
@@ -40,10 +40,10 @@ async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(
 ) -> None:
     cluster.submit()
     with pytest.MonkeyPatch.context() as patch:  # undo this before the cluster undoes its own change
-        patch.setattr(following, "_WAITING_S", 0)
+        patch.setattr(follow, "_WAITING_S", 0)
         async with client_of(cluster, TIMEOUT_S) as client:
-            watch = following.TaskWatch(await client.task("t1"))
-            waiting = asyncio.create_task(following._until_begun(Invocation(), client, watch, 0))
+            watch = follow.TaskWatch(await client.task("t1"))
+            waiting = asyncio.create_task(follow._until_begun(GlobalOptions(), client, watch, 0))
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
             cluster.start("t1")
             watch.update(await client.task("t1"))

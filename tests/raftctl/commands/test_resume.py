@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.program import surroundings
+from raftctl.client.program import runtime_env
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import list_files, pack
 from tests.raftctl.commands.conftest import Shell
@@ -62,7 +62,7 @@ def test_a_stdout_file_must_be_there_and_belong_to_the_task(
     cluster.end("t2")
     Path("r2").touch()
     assert "2 done, 0 to run" in shell(*words).err, "the nodes have other disks"
-    monkeypatch.setattr(surroundings, "_is_shared", lambda _: True)
+    monkeypatch.setattr(runtime_env, "_is_shared", lambda _: True)
     assert "1 done, 1 to run" in shell(*words).err
     Path("r1").write_text("half")
     assert "1 done, 1 on the way, 0 to run" in shell(*words).err

@@ -215,7 +215,7 @@ def test_the_cluster_is_chosen_in_the_documented_order(
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("RAFTCTL_CLUSTER", raising=False)
-    asked = options.Invocation()
+    asked = options.GlobalOptions()
     assert asked.cluster_name() == "default"
     defaults.write_setting("cluster", "in-use")
     assert asked.cluster_name() == "in-use"

@@ -7,12 +7,12 @@ import signal
 
 import pytest
 
-from raftctl.cli import running
-from raftctl.cli.running import run
+from raftctl.cli import runner
+from raftctl.cli.runner import run
 
 
 def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "CLEANUP_S", 0.01)
+    monkeypatch.setattr(runner, "CLEANUP_S", 0.01)
     has_cleaned_up = []
 
     async def command() -> None:

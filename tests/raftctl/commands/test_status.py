@@ -12,7 +12,7 @@ import pytest
 from raftctl.cli.dispatch import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
-from raftctl.client.routing import limits
+from raftctl.client.routing import timeouts
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import Cut, PeerProgress
 from raftd.pb.scheduler_pb2 import ReadInfo
@@ -147,7 +147,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCl
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the default timeouts endless, so that a test hangs if a command waits for them."""
     monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(limits, "NODE_ANSWERS_S", 3_600.0)
+    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 3_600.0)
 
 
 @pytest.mark.usefixtures("endless")

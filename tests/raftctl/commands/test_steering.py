@@ -8,7 +8,7 @@ import pytest
 
 from raftctl.cli import output
 from raftctl.client.async_client import PAGE_COUNT, AsyncClient
-from raftctl.client.progress import TaskProgress
+from raftctl.client.calls.progress import TaskProgress
 from raftd.errors import ExitCode, JobNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel

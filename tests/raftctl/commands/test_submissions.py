@@ -8,18 +8,18 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli.options import Invocation
+from raftctl.cli.options import GlobalOptions
 from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency, Graph, GraphEdge, Submission
 from raftctl.commands.submit import option_values as typed
 from raftctl.commands.submit import submission_file
-from raftctl.commands.submit.earlier_work import EarlierWork
+from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.errors import CliError, UsageError
 
 
 async def from_file(path: str) -> list[Submission] | Graph:
     """Read a file that names earlier work only by ids, which needs no client."""
     no_client: Any = None
-    return await submission_file.from_file(path, EarlierWork(Invocation(), no_client), None)
+    return await submission_file.from_file(path, DependencyResolver(GlobalOptions(), no_client), None)
 
 
 def written(path: Path, text: str) -> str:

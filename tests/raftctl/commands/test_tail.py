@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftctl.client.models import LogChunk, OutputStream
-from raftctl.commands.waiting.printing import last_lines
+from raftctl.commands.waiting.task_output import last_lines
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 

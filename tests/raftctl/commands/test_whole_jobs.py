@@ -7,7 +7,7 @@ import pytest
 
 from raftctl.client import async_client
 from raftctl.client.async_client import PURGE_COUNT
-from raftctl.commands.waiting import reading
+from raftctl.commands.waiting import bulk_read
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules import retention
 from raftd.scheduler.rules.retention import MAX_PURGED
@@ -27,7 +27,7 @@ def failed(
     if request.param == "large":
         for module, name in (
             (service, "MAX_PAGE"), (service, "WATCH_PAGE"), (service, "MAX_IDS"), (retention, "MAX_PURGED"),
-            (async_client, "PURGE_COUNT"), (reading, "PAGE_COUNT"), (reading, "READS_AT_ONCE"),
+            (async_client, "PURGE_COUNT"), (bulk_read, "PAGE_COUNT"), (bulk_read, "READS_AT_ONCE"),
         ):  # fmt: skip
             monkeypatch.setattr(module, name, 2)
         return []

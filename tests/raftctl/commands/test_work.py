@@ -21,7 +21,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
 from raftctl.client.models import Accepted, LogChunk, Submission
-from raftctl.commands.render import picture
+from raftctl.commands.render import image
 from raftctl.commands.render.command import ending
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -333,8 +333,8 @@ def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: ThreadedClu
 
 def _tile(number: int) -> bytes:
     """Return tile `number` of a frame of 4x2 pixels that has two tiles of 2x2."""
-    header = picture.HEADER.pack(
-        picture.MAGIC, picture.FORMAT_VERSION, 4, 2, 2, number, number * 2, 0, 2, 2, b"\x07" * 32
+    header = image.HEADER.pack(
+        image.MAGIC, image.FORMAT_VERSION, 4, 2, 2, number, number * 2, 0, 2, 2, b"\x07" * 32
     )
     return header + struct.pack("<12f", *[0.1 * (number + 1)] * 12)
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from raftctl.dashboard.one_file import PAGE, SOURCES, joined_modules, recorded_page
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import recording_app
+from raftctl.dashboard.standalone import PAGE, SOURCES, joined_modules, recorded_page
 from tests.raftctl.dashboard.test_feed import Page, feed_of, submit
 from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -15,8 +15,8 @@ import pytest
 from starlette.types import ASGIApp, Message
 
 from raftctl.client.models import Dependency, Submission
-from raftctl.dashboard.one_file import PAGE
 from raftctl.dashboard.server import Dashboard
+from raftctl.dashboard.standalone import PAGE
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec

@@ -14,7 +14,7 @@ from functools import cache, partial
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.routing.connections import Connections, Pick, Req, Res
+from raftctl.client.routing.channels import ChannelPool, Pick, Req, Res
 from raftd.app.components import FatalHandler
 from raftd.app.member_server import MemberServer
 from raftd.app.worker_server import WorkerServer
@@ -41,10 +41,10 @@ _registry = cache(registry.load)
 @contextmanager
 def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
     """Let these nodes and their clients behave in the same way on a busy machine, until the block ends."""
-    ask = Connections.ask
+    ask = ChannelPool.ask
 
     async def ask_patiently(
-        self: Connections,
+        self: ChannelPool,
         address: str,
         pick: Pick[Req, Res],
         request: Req,
@@ -59,7 +59,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         # A test that gives up after a short timeout would sometimes not get the answer of a node that works.
-        patch.setattr(Connections, "ask", ask_patiently)
+        patch.setattr(ChannelPool, "ask", ask_patiently)
         # A leader would step down if a write takes long, or if the process stalls during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
@@ -74,7 +74,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         # After two seconds, commands would add a column "LAST SEEN", or say what they are waiting for.
         patch.setattr("raftctl.views.status.USUAL_SILENCE_MS", LONG_MS)
         patch.setattr("raftctl.commands.submit.files._READING_S", LONG_MS / 1000)
-        patch.setattr("raftctl.commands.waiting.following._WAITING_S", LONG_MS / 1000)
+        patch.setattr("raftctl.commands.waiting.follow._WAITING_S", LONG_MS / 1000)
         yield
 
 

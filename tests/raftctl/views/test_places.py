@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import data, status
-from raftctl.views.places import places
+from raftctl.views.occupancy import places
 from tests.raftctl.views.samples import NOW, drawn, node_info, node_row, view
 
 TROUBLE = ("none", "lost", "silent", "down", "cut off", "cordoned", "disk full", "no slots")

@@ -11,9 +11,9 @@ from rich.cells import cell_len
 from raftctl.client import models as m
 from raftctl.client.errors import NoLeader
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.views.headline import sentence
 from raftctl.views.history import STAYS_MS, History
 from raftctl.views.screen import MIN_LINES, heights, screen
-from raftctl.views.sentence import sentence
 from raftctl.views.status import Details
 from raftctl.views.style import in_ascii
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view

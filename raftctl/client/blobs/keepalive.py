@@ -1,0 +1,85 @@
+"""Keeps the cluster from deleting what a client has uploaded for tasks that it has not submitted yet."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+from raftctl.client import errors
+from raftctl.client.models import BlobRef
+from raftctl.client.routing.sender import Sender
+from raftd.pb import blobs_pb2 as pb
+from raftd.pb import scheduler_pb2
+
+log = logging.getLogger(__name__)
+
+RENEW_S = 15.0
+"""A quarter of the lowest possible ``blob_retention_ms``."""
+RENEWED_AT_ONCE = 64
+
+
+class BlobKeepalive:
+    """Regularly restarts the time after which the cluster deletes some unused blobs."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self.unsubmitted: dict[str, BlobRef] = {}
+        self._kept: dict[object, Sequence[BlobRef]] = {}
+        self._renewing: asyncio.Task[None] | None = None
+
+    def keep_until_submitted(self, ref: BlobRef) -> None:
+        """Keep a blob until `submitted` gets its digest."""
+        self.unsubmitted[ref.digest] = ref
+        self._start()
+
+    def submitted(self, digests: Iterable[str]) -> None:
+        """Note that the cluster has accepted a task that reads these blobs."""
+        for digest in digests:
+            self.unsubmitted.pop(digest, None)
+
+    def keep_until_closed(self, ref: BlobRef) -> None:
+        """Keep a blob until `close`."""
+        self._kept[ref.digest] = [ref]
+        self._start()
+
+    @contextmanager
+    def keeping(self, refs: Sequence[BlobRef]) -> Iterator[None]:
+        """Keep blobs during the ``with`` block. They need not be stored yet."""
+        self._kept[key := object()] = refs
+        self._start()
+        try:
+            yield
+        finally:
+            del self._kept[key]
+
+    async def close(self) -> None:
+        """Stop renewing."""
+        if self._renewing is not None and self._renewing.cancel():
+            await asyncio.wait([self._renewing])
+
+    async def renew(self, ref: BlobRef) -> None:
+        """Renew a blob once. Raises `BlobNotFound` if it is deleted or lost."""
+        blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
+        await self._sender.router.call(
+            lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), self._sender.timeout_s
+        )
+
+    def _start(self) -> None:
+        if self._renewing is None or self._renewing.done():
+            self._renewing = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        while self.unsubmitted or self._kept:
+            await asyncio.sleep(RENEW_S)
+            refs = iter(set(self.unsubmitted.values()).union(*self._kept.values()))
+            await asyncio.gather(*(self._renew_each(refs) for _ in range(RENEWED_AT_ONCE)))
+
+    async def _renew_each(self, refs: Iterator[BlobRef]) -> None:
+        for ref in refs:
+            try:
+                await self.renew(ref)
+            except errors.RaftdError as error:
+                # The next round tries again. If the blob is gone, the submission fails and names the file.
+                log.debug("cannot renew blob %s: %s", ref.digest[:12], error)

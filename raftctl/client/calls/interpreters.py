@@ -1,0 +1,26 @@
+"""Ends the processes of an executor at its ``shutdown``."""
+
+import asyncio
+
+from raftctl.client import errors
+from raftctl.client.routing.polling import POLL_S
+from raftctl.client.routing.sender import Sender
+from raftd.pb import scheduler_pb2 as pb
+
+
+async def end_interpreters(sender: Sender, program: str) -> None:
+    """Let the interpreters of a program exit. Raise WaitTimedOut if this takes longer than ``stop_grace_ms``."""
+    request = pb.EndInterpretersRequest(program=program)
+    now_s = asyncio.get_running_loop().time
+    sent_s: list[float] = []
+    answer = await sender.call(
+        lambda s: s.scheduler.EndInterpreters, request, before_try=lambda _: sent_s.append(now_s())
+    )
+    while answer.has_more:
+        await asyncio.sleep(POLL_S)
+        answer = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
+        if now_s() >= sent_s[-1] + answer.grace_ms / 1000:  # also if none is left: they may have been killed
+            raise errors.WaitTimedOut(
+                f"they did not exit within {answer.grace_ms} ms",
+                "let their threads end, or raise the setting stop_grace_ms of the nodes",
+            )

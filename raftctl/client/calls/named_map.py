@@ -1,0 +1,343 @@
+"""A ``map`` with a name is one array. This module submits it, finds it again, and completes its futures.
+
+All tasks of a map have a file whose name is `MAP_INPUT`, a random id, and the number of calls. Retries keep their files
+and indexes. So the newest task with this *mark* and the index i has the result of call i, in whichever job it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import logging
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from raftctl.base.identifiers import number_of
+from raftctl.client import errors, wire
+from raftctl.client.calls import futures
+from raftctl.client.calls.driver import FIRST_PAUSE_S, LONGEST_PAUSE_S, MAX_IN_FLIGHT, CallDriver
+from raftctl.client.calls.futures import Future
+from raftctl.client.calls.requests import new_request_id, note_age
+from raftctl.client.map_input import MapInput
+from raftctl.client.models import Accepted, BlobRef, Task, TaskState
+from raftctl.client.program.runtime_env import SentSurroundings
+from raftctl.client.reads.watch import Watcher, WatchFilter
+from raftctl.client.routing.sender import Sender
+from raftd.base.backoff import ExponentialBackoff
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.file_names import MAP_INPUT
+from raftd.tasks.files import PINNED_PREFIX
+
+log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+
+T = TypeVar("T")
+
+
+class NamedMaps:
+    """The named maps of one client, and what they need of it.
+
+    Attributes:
+        tasks: `AsyncClient.tasks`.
+        note: records what the word ``last`` means.
+        following: the maps whose futures have not all ended.
+    """
+
+    def __init__(
+        self,
+        calls: CallDriver,
+        sender: Sender,
+        tasks: Callable[..., AsyncGenerator[Task, None]],
+        note: Callable[[Accepted], object],
+        max_in_flight: int,
+    ) -> None:
+        self.calls = calls
+        self.sender = sender
+        self.tasks = tasks
+        self.note = note
+        self.watcher = Watcher(sender.router, sender.timeout_s, calls.notice)
+        self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
+        self.following: dict[NamedMap, asyncio.Task[None]] = {}
+        self.is_closed = False
+
+    async def find(self, name: str, owner: str) -> list[Future[Any]]:
+        """See `AsyncClient.futures`."""
+        by_mark: dict[str, list[Task]] = {}
+        newest = ""
+        async for task in self.tasks(name=name, owner=owner):
+            mark = next((one for one in task.files if one.startswith(MAP_INPUT)), "")
+            if mark and (task.name, task.owner) == (name, owner):  # an empty filter selects all tasks
+                by_mark.setdefault(mark, []).append(task)
+                newest = mark if task.job_id or not newest else newest
+        if not newest:
+            raise errors.JobNotFound(f"you have no map with the name {name!r}", "raftctl job list")
+        named = NamedMap(self, name, int(newest.rpartition("-")[2]))
+        named.resume(by_mark[newest])
+        return named.futures
+
+    async def close(self) -> None:
+        """Fail all futures that have not ended. Their tasks continue."""
+        self.is_closed = True
+        for named, following in self.following.items():
+            named.close()
+            following.cancel()
+        if self.following:
+            await asyncio.wait(self.following.values())
+
+
+class NamedMap:
+    """The futures of one named map. The private methods run on the client's event loop."""
+
+    def __init__(self, maps: NamedMaps, name: str, count: int) -> None:
+        self._maps = maps
+        self._calls = maps.calls
+        self._name = name
+        self._open = {index: Future[Any](self) for index in range(count)}  # their tasks have not ended
+        self._indexes = {id(future): index for index, future in self._open.items()}
+        self._fetching: set[Future[Any]] = set()
+        self._group = asyncio.TaskGroup()
+        self._accepted = concurrent.futures.Future[None]()
+        self._message = pb.Submission()
+        self._blobs: dict[str, bytes] = {}  # until the cluster has accepted the message
+        self._job_id = ""  # the newest job
+        self._first_number = 0  # of the first task in this job
+        # Older tasks that have not succeeded. A large job creates its tasks bit by bit, so it may still retry them.
+        self._doubtful: dict[int, Task] = {}
+        self._seen: set[int] = set()
+        self._unwanted: set[int] = set()  # cancelled calls whose tasks may not have been created yet
+        self._is_cancelled = False
+        self._has_warned = False
+        self.kept: object = None  # see `Call`
+
+    @property
+    def futures(self) -> list[Future[Any]]:
+        """The futures whose tasks have not ended, in order."""
+        return list(self._open.values())
+
+    def prepare(self, template: pb.Submission, sent: SentSurroundings, rows: MapInput) -> None:
+        """Create the submission."""
+        message, count = self._message, len(self._open)
+        message.CopyFrom(template)
+        message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
+        message.payload, blobs = rows.finish()
+        first, *others = blobs
+        message.files[f"{MAP_INPUT}{os.urandom(8).hex()}-{count}"] = first
+        message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(others)})
+        self._blobs = {**sent.blobs, **blobs}
+
+    def submit(self, timeout_s: float | None = None) -> None:
+        """Submit the job. Outside of the client's event loop, wait until it is accepted, and raise a refusal."""
+        if self._calls.adopt(self.futures):
+            self._start(self._submit)
+        else:
+            self._calls.soon(partial(self._start, self._submit))
+            try:
+                if self._maps.is_closed:  # checked after `soon`, because a stopped loop drops the callback
+                    raise errors.ClientClosed(
+                        f"the client was closed while submitting the map {self._name}", "raftctl job list"
+                    )
+                self._accepted.result(timeout_s)
+            except BaseException:  # also Ctrl-C: the caller gets no futures
+                self.cancel()
+                raise
+
+    def resume(self, tasks: list[Task]) -> None:
+        """Follow the tasks of an earlier map, which are in ascending order. Call this on the event loop."""
+        self._calls.adopt(self.futures)
+        for task in tasks:
+            self._open[task.array_index or 0].task_id = task.task_id
+            if task.job_id and task.job_id != self._job_id:
+                self._job_id, self._first_number = task.job_id, number_of(task.task_id)
+        self._start(partial(self._resume, tasks))
+
+    def cancel(self) -> None:
+        """Cancel the job, also its running calls, unless all have ended. Safe to call from any thread."""
+        if unended := self.futures:
+            self._is_cancelled = True
+            self._calls.soon(self._cancel_job)
+        for future in unended:
+            if not future.cancel():
+                with contextlib.suppress(concurrent.futures.InvalidStateError):  # it has just ended
+                    future.set_exception(errors.TaskCancelled(f"the map {self._name} was cancelled"))
+
+    def close(self) -> None:
+        """Fail the futures, because the client is closed."""
+        try_ = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
+        self._fail(errors.ClientClosed(f"the client was closed before the map {self._name} ended", try_))
+
+    def cancelled(self, future: Future[Any]) -> None:
+        """See `futures.Owner`."""
+        self._calls.soon(partial(self._cancel_call, future))
+
+    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+        """See `futures.Owner`."""
+        self._calls.call_back(fn, future)
+
+    def _cancel_call(self, future: Future[Any]) -> None:
+        futures.notify_cancelled(future)
+        index = self._indexes[id(future)]
+        if self._open.pop(index, None) is None or self._is_cancelled:
+            return
+        if future.task_id is not None:
+            self._calls.cancel_id(future.task_id)
+        if index not in self._seen:
+            self._unwanted.add(index)
+        self._cancel_job()
+
+    def _cancel_job(self) -> None:
+        """Cancel the job if none of its remaining calls is wanted. Only this reaches tasks that have no record yet."""
+        if self._job_id and (self._is_cancelled or (self._unwanted and not self._open)):
+            self._calls.cancel_id(self._job_id)
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
+        if self._maps.is_closed:
+            self.close()
+        else:
+            following = self._maps.following[self] = asyncio.create_task(self._run(work))
+            following.add_done_callback(lambda _: self._maps.following.pop(self))
+
+    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            async with self._group:
+                await work()
+                self._cancel_job()
+                for index in list(self._open):
+                    self._end(index, self._doubtful.get(index))
+        except ExceptionGroup as group:  # errors of any type: otherwise the futures would never end
+            self._fail(group.exceptions[0])
+
+    def _fail(self, error: BaseException) -> None:
+        unended = [one for one in (*self._open.values(), *self._fetching) if not one.done()]
+        self._open = {
+            index: one for index, one in self._open.items() if one.cancelled()
+        }  # for `_cancel_call`
+        for future in unended:
+            self._calls.fail(future, error)
+        if not self._accepted.done():
+            self._accepted.set_exception(error)
+
+    async def _submit(self) -> None:
+        accepted = await self._until_answered(self._send)
+        self._maps.note(accepted)
+        self._calls.note_python(accepted.task_ids[0], self._message)
+        self._calls.uploads.submitted(self._message.files.values())
+        self._job_id, self._blobs = accepted.job_id, {}
+        for index, future in self._open.items():
+            future.task_id = accepted.task_ids[index]
+        self._accepted.set_result(None)
+        await self._follow(WatchFilter(job_id=self._job_id))
+
+    async def _send(self) -> Accepted:
+        message = self._message
+        await self._calls.shared_blobs.store(self._blobs)
+        if not self._open and not message.request_id:
+            raise errors.TaskCancelled(f"the map {self._name} was cancelled")
+        message.request_id = message.request_id or new_request_id()
+        answer = await self._maps.sender.call(
+            lambda s: s.scheduler.Submit,
+            pb.SubmitRequest(submissions=[message]),
+            before_try=lambda request: note_age(request.submissions[0]),
+        )
+        try:
+            return wire.accepted_or_raise(answer.replies[0])
+        except errors.QueueFull:
+            message.request_id = ""  # it could be too old when the queue has room
+            raise
+
+    async def _resume(self, tasks: list[Task]) -> None:
+        job_ids = {task.job_id for task in tasks if task.job_id and not task.state.terminal}
+        filters = [WatchFilter(job_id=job_id) for job_id in job_ids]
+        if singles := [task.task_id for task in tasks if not task.job_id and not task.state.terminal]:
+            filters.append(WatchFilter(task_ids=singles))
+        while tasks:
+            self._take(tasks.pop())
+        if filters:
+            await asyncio.wait([self._group.create_task(self._follow(about)) for about in filters])
+
+    async def _follow(self, about: WatchFilter) -> None:
+        """Complete the futures of these tasks. Return when all have ended, or no future is left."""
+        while self._open:
+            unended, index = await self._until_answered(partial(self._read, about))
+            if not unended:
+                return
+            async with contextlib.aclosing(self._maps.watcher.watch(index + 1, about)) as batches:
+                async for batch in batches:
+                    self._warn(batch.interruption)
+                    for task in [change.task for change in batch.changes if change.task is not None]:
+                        self._take(task)
+                        (unended.discard if task.state.terminal else unended.add)(task.task_id)
+                    if batch.gap or not unended or not self._open:
+                        break
+
+    async def _read(self, about: WatchFilter) -> tuple[set[str], int]:
+        """Take these tasks as they are now. Return those that have not ended, and the log index of the first answer."""
+        unended, index = set(), 0
+        with contextlib.suppress(errors.JobNotFound):  # all records were deleted, which `_end` reports
+            async for task in self._maps.tasks(job_id=about.job_id, task_ids=about.task_ids or None):
+                assert task.read is not None
+                index = index or task.read.applied_index
+                self._take(task)
+                if not task.state.terminal:
+                    unended.add(task.task_id)
+        return unended, index
+
+    def _take(self, task: Task) -> None:
+        index, number = task.array_index or 0, number_of(task.task_id)
+        self._seen.add(index)
+        if index in self._unwanted:
+            self._unwanted.remove(index)
+            self._calls.cancel_id(task.task_id)
+        future = self._open.get(index)
+        if future is None or number < number_of(future.task_id or task.task_id):
+            return
+        future.task_id = task.task_id
+        if task.state is TaskState.RUNNING:
+            futures.begin(future)
+        elif task.state in (TaskState.FAILED, TaskState.CANCELLED) and number < self._first_number:
+            self._doubtful[index] = task
+        elif task.state.terminal:
+            self._end(index, task)
+
+    def _end(self, index: int, task: Task | None) -> None:
+        future = self._open.pop(index)
+        if task is None:
+            why = f"its task was cancelled before it was created, {errors.EVICTED}"
+            text = f"call {index} of the map {self._name} has no result: {why}"
+            self._calls.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
+            return
+        end = pb.TaskEnd(task_id=task.task_id, state=wire.state_to_wire(task.state), reason=task.reason)
+        if task.result is not None and task.result.blob is not None:
+            self._fetching.add(future)
+            self._group.create_task(self._fetch(future, end, task.result.blob))
+        else:
+            self._calls.complete(future, end, (task.result and task.result.inline) or b"")
+
+    async def _fetch(self, future: Future[Any], end: pb.TaskEnd, blob: BlobRef) -> None:
+        try:
+            data = await self._until_answered(partial(self._calls.fetch, blob.digest, blob.size_bytes))
+        except errors.RaftdError as error:
+            self._calls.fail(future, error)
+        else:
+            self._calls.complete(future, end, data)
+        self._fetching.remove(future)
+
+    async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request without a time limit, as long as it can succeed later."""
+        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        while True:
+            try:
+                return await ask()
+            except (errors.DiskFull, errors.MajorityLost):
+                raise
+            except (errors.Unavailable, errors.QueueFull, errors.Overloaded) as error:
+                self._warn(error.message)
+            await asyncio.sleep(pause.next_delay())
+
+    def _warn(self, why: str | None) -> None:
+        """Say once why the map waits. None means that the cluster has answered again."""
+        if why is not None and not self._has_warned:
+            state = f"its job {self._job_id} goes on" if self._job_id else "it is not accepted yet"
+            log.warning("the map %s waits for the cluster, and %s: %s", self._name, state, why)
+        self._has_warned = why is not None

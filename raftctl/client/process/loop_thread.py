@@ -1,0 +1,111 @@
+"""`LoopThread`: an event loop in its own thread, on which other threads run coroutines."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from raftctl.client import errors
+from raftctl.client.process.identity import ForkGuard
+
+T = TypeVar("T")
+
+
+async def _nothing() -> None:
+    """Do nothing. The default of `LoopThread.close`."""
+
+
+class LoopThread:
+    """The event loop of a `Client`. It can be used by several threads at the same time."""
+
+    def __init__(self) -> None:
+        self._home = ForkGuard()
+        self.loop = asyncio.new_event_loop()
+        self._closing = False
+        self._ending = threading.RLock()  # held so that no coroutine starts while `close` stops the loop
+        self._thread = threading.Thread(target=self._serve, name="raftctl-client", daemon=True)
+        self._thread.start()
+
+    def close(
+        self,
+        last: Callable[[], Coroutine[Any, Any, None]] = _nothing,
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Refuse further coroutines, run `last` on the loop and `then` in this thread, and stop the loop. Idempotent.
+
+        Does nothing in a fork of the process that created the loop.
+        """
+        if not self._home.is_here:
+            return
+        with self._ending:
+            if self._closing:
+                return
+            self._closing = True
+        try:
+            self._result(asyncio.run_coroutine_threadsafe(last(), self.loop))
+        finally:
+            then()
+            self.loop.call_soon_threadsafe(self.loop.stop)
+            self._thread.join()
+
+    def _serve(self) -> None:
+        # The runner cancels the tasks that gRPC leaves on the loop after some calls.
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            runner.get_loop().run_forever()
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the loop, and wait for its result."""
+        try:
+            self._home.check()
+        except errors.RaftdError:
+            coroutine.close()
+            raise
+        with self._ending:
+            if self._closing:
+                coroutine.close()
+                raise errors.ClientClosed("the client is closed")
+            future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+        return self._result(future)
+
+    def _result(self, future: concurrent.futures.Future[T]) -> T:
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            if self._closing:  # the loop has stopped, and cancelled the request
+                raise errors.ClientClosed("the client was closed before the cluster had answered") from None
+            raise
+        except BaseException:
+            future.cancel()  # after Ctrl-C, the request must not continue
+            raise
+
+    def iterate(self, items: AsyncGenerator[T, None]) -> Iterator[T]:
+        """Yield the items of an asynchronous generator, which runs on the loop."""
+        step: asyncio.Task[Any] | None = None
+
+        async def following() -> tuple[T] | None:
+            nonlocal step
+            step = asyncio.current_task()
+            async for item in items:
+                return (item,)
+            return None
+
+        async def close() -> None:
+            # After Ctrl-C the generator may still be running. Stop it first, because it cannot be closed while it runs.
+            if step is not None and not step.done():
+                step.cancel()
+                await asyncio.wait([step])
+            await items.aclose()
+
+        try:
+            while (found := self.run(following())) is not None:
+                yield found[0]
+        finally:
+            # If the caller does not use all items, the garbage collector ends this iterator. It may do so on the thread
+            # of the event loop, which cannot wait for itself. Then the loop closes `items` later.
+            if self._home.is_here and threading.current_thread() is not self._thread:
+                with contextlib.suppress(errors.ClientClosed):  # the loop has stopped and closed `items`
+                    self.run(close())

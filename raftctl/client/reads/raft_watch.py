@@ -1,0 +1,134 @@
+"""Collects the Raft events of all nodes: elections, votes, cuts and so on.
+
+Each node knows only its own events, so every node is asked.
+
+The clocks of machines differ. With its events, a node sends the time on its clock. This moment lies between the request
+and the answer. If the node's clock shows another time, all times of this node are moved by the difference. On one
+machine all clocks agree, so nothing is moved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from raftctl.client import errors, wire
+from raftctl.client.nodes import RaftEvent, RaftUpdate
+from raftctl.client.routing import diagnosis, probe
+from raftctl.client.routing.router import Router
+from raftd.pb import admin_pb2 as pb
+
+COLLECT_S = 0.2
+"""New events are collected for this long, so that those of different nodes can be sorted by time."""
+DISCOVER_S = 3.0
+"""If nothing has happened for this long, look for new members."""
+RECONNECT_PAUSE_S = 0.5
+
+
+class RaftWatcher:
+    """Asks all nodes for their Raft events.
+
+    Args:
+        router: finds the nodes.
+        answer_s: after this many seconds without an answer, a node is reported as silent.
+    """
+
+    def __init__(self, router: Router, answer_s: float) -> None:
+        self._router = router
+        self._answer_s = answer_s
+        self._events: list[RaftEvent] = []
+        self._known_since_ms: dict[str, float] = {}
+        self._silent: dict[str, errors.RaftdError] = {}
+        self._reported: set[str] = set()
+        """The addresses of the nodes that were reported as silent, and have not answered since."""
+        self._last: dict[tuple[str, int], int] = {}
+        """The number of the last event, by node and start. On a new connection, a node sends all its events again."""
+        self._changed = asyncio.Event()
+
+    async def watch(self, *, follow: bool) -> AsyncGenerator[RaftUpdate, None]:
+        """Yield what all nodes know now, in one update. With `follow`, continue with new events.
+
+        Raises:
+            RaftdError: no node answers, or all refuse to.
+        """
+        await probe.learn_members(self._router, self._answer_s)
+        await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
+        if not self._last:
+            refused = (error for error in self._silent.values() if not isinstance(error, errors.Unavailable))
+            raise next(refused, diagnosis.no_node_answers(self._router))
+        yield self._take()
+        readers: dict[str, asyncio.Task[None]] = {}
+        try:
+            while follow:
+                for address in self._router.nodes.addresses:
+                    if address not in readers:
+                        readers[address] = asyncio.create_task(self._read(address, follow=True))
+                try:
+                    async with asyncio.timeout(DISCOVER_S):
+                        await self._changed.wait()
+                except TimeoutError:
+                    await probe.learn_members(self._router, self._answer_s)
+                    continue
+                await asyncio.sleep(COLLECT_S)
+                for error in self._silent.values():
+                    if isinstance(error, errors.Unauthenticated):
+                        raise error
+                yield self._take()
+        finally:
+            for reader in readers.values():
+                reader.cancel()
+            await asyncio.gather(*readers.values(), return_exceptions=True)
+
+    def _take(self) -> RaftUpdate:
+        """Return what has arrived since the last call."""
+        events = sorted(self._events, key=lambda event: event.at_ms)
+        silent = {name: error.message for name, error in self._silent.items()}
+        update = RaftUpdate(tuple(events), self._known_since_ms, silent)
+        self._events, self._known_since_ms, self._silent = [], {}, {}
+        self._changed.clear()
+        return update
+
+    async def _read(self, address: str, *, follow: bool) -> None:
+        """Receive the events of one node. With `follow`, connect again whenever the connection has ended."""
+        while True:
+            try:
+                await self._receive(address, follow=follow)
+            except errors.NotLeader:
+                return  # a worker, which has no Raft events; a task knows the address of its own worker
+            except errors.RaftdError as error:
+                if address not in self._reported:
+                    self._reported.add(address)
+                    self._silent[self._router.nodes.name_of(address)] = error
+                    self._changed.set()
+            if not follow:
+                return
+            await asyncio.sleep(RECONNECT_PAUSE_S)
+
+    async def _receive(self, address: str, *, follow: bool) -> None:
+        asked_ms, shift_ms = probe.now_ms(), None
+        request = pb.WatchRaftRequest(follow=follow)
+        stream = self._router.stream(address, lambda s: s.admin.WatchRaft, request, self._answer_s)
+        async with aclosing(stream) as responses:
+            async for response in responses:
+                if response is not None:
+                    if shift_ms is None:
+                        shift_ms = probe.shift_between(asked_ms, response.now_us / 1000, probe.now_ms())
+                    self._add(address, response, shift_ms)
+                elif shift_ms is None:
+                    raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} does not answer")
+
+    def _add(self, address: str, response: pb.WatchRaftResponse, shift_ms: float) -> None:
+        node, start = response.node, response.started_at_ms
+        self._reported.discard(address)
+        self._router.nodes.learn(node, address)
+        last = self._last.get((node, start))
+        if last is None and response.since_us:
+            self._known_since_ms[node] = response.since_us / 1000 + shift_ms
+        events = [
+            wire.raft_event(one, response, shift_ms) for one in response.events if one.number > (last or 0)
+        ]
+        self._last[node, start] = events[-1].number if events else last or 0
+        self._events += events
+        if events:
+            self._changed.set()

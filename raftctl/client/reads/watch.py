@@ -1,0 +1,234 @@
+"""Watching the changes of the cluster, and waiting for tasks and jobs.
+
+The client reads a stream of changes from the leader. If the stream breaks, the client opens a new one to another node.
+If the leader is isolated or paused, the stream does not break, but no more changes arrive. So another node reports when
+the leader changes (`leaders`), and the client continues there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from raftctl.base.record import Record
+from raftctl.client import errors, wire
+from raftctl.client.models import Job, Task, WatchBatch
+from raftctl.client.routing import timeouts
+from raftctl.client.routing.failover import Failover
+from raftctl.client.routing.leader_watch import until_replaced
+from raftctl.client.routing.router import Router
+from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftd.pb import scheduler_pb2 as pb
+
+MAX_NAMED = 100_000
+"""Nodes refuse a watch that names more tasks. A wait for more of them watches all changes."""
+
+
+class WatchFilter(Record):
+    """The changes that a watch yields; empty fields select all.
+
+    Attributes:
+        job_id: a job. The watch also yields the changes of its tasks, unless `without_tasks` is set.
+        to_index: end after the changes of this log entry; 0 never ends.
+    """
+
+    job_id: str = ""
+    task_ids: Sequence[str] = ()
+    to_index: int = 0
+    without_tasks: bool = False
+
+
+class _Replaced(Exception):
+    """Another node leads. This is not an interruption that the caller must know about."""
+
+
+class Watcher:
+    """Receives the changes of the cluster, and waits for tasks and jobs.
+
+    Args:
+        router: finds the nodes.
+        timeout_s: how long to repeat a short request, in seconds.
+        waiting: if the client runs in a task, tells the node when that task waits for others. The node can then run
+            another task in the meantime.
+    """
+
+    def __init__(self, router: Router, timeout_s: float, waiting: WaitNotifier) -> None:
+        self._router = router
+        self._waiting = waiting
+        self._timeout_s = timeout_s
+
+    async def watch(self, from_index: int, about: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
+        """Yield all changes from log index `from_index` on; 0 means only new changes.
+
+        If the connection breaks, yield a batch that says why, and reconnect.
+
+        Raises:
+            RaftdError: a node has refused the request, and others would refuse it too.
+        """
+        next_index = from_index
+        reported = False  # yield each interruption once, however many tries it takes to reconnect
+        tries = Failover(self._router)
+        while True:
+            try:
+                address = await tries.next()
+                if next_index == 0:
+                    next_index = await self._next_index()
+                    continue  # the answer may have come from a new leader
+                request = pb.WatchRequest(
+                    from_index=next_index,
+                    to_index=about.to_index,
+                    job_id=about.job_id,
+                    task_ids=about.task_ids,
+                    without_tasks=about.without_tasks,
+                )
+                async with contextlib.aclosing(self._batches(address, request)) as batches:
+                    async for batch in batches:
+                        next_index, reported = max(next_index, batch.next_index), False
+                        tries.progress(next_index)
+                        yield replace(batch, next_index=next_index)
+                return
+            except _Replaced:
+                tries.restart()  # continue with the new leader, even if it has failed before
+            except errors.Unavailable as error:
+                if not reported:
+                    reported = True
+                    yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
+                await tries.failed(error)
+
+    async def _next_index(self) -> int:
+        """Ask the leader for the index of the next log entry."""
+        answer = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
+        self._router.nodes.learn_from(wire.status(answer))
+        return answer.read.applied_index + 1
+
+    async def _batches(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
+        """Yield what one node sends. Return when it has sent everything up to `to_index`.
+
+        Raises:
+            _Replaced: another node leads.
+            RaftdError: the stream failed.
+        """
+        replaced = asyncio.create_task(until_replaced(self._router, address))
+        stream = self._router.stream(
+            address, lambda s: s.scheduler.Watch, request, timeouts.SILENCE_S, replaced
+        )
+        self._waiting.begin()
+        try:
+            async with contextlib.aclosing(stream) as responses:
+                async for response in responses:
+                    self._waiting.check()
+                    if response is not None:
+                        yield wire.watch_batch(response)
+            if replaced.done():
+                raise _Replaced
+            if not request.to_index:
+                raise errors.NodeUnreachable("the node has ended the stream")
+        finally:
+            self._waiting.end()
+            replaced.cancel()
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    async def wait_tasks(
+        self,
+        task_ids: Iterable[str],
+        job_id: str,
+        read_tasks: Callable[[Sequence[str]], Awaitable[tuple[list[Task], int]]],
+        on_ended: Callable[[Task], None] | None = None,
+        on_interruption: Callable[[str], None] | None = None,
+    ) -> dict[str, Task]:
+        """Wait until all tasks have ended, without a time limit. Return the tasks by id.
+
+        If a large job is cancelled, some of its tasks have no record. They are not in the result.
+
+        Args:
+            task_ids: the tasks.
+            job_id: the job that all of them belong to; empty if there is none, or if it is not known.
+            read_tasks: returns the tasks, and the index of the last log entry that their state includes.
+            on_ended: called with each task when it ends.
+            on_interruption: called with the reason when the connection to the cluster is lost. The wait continues.
+        """
+        open_ids = set(task_ids)
+        ended: dict[str, Task] = {}
+        is_over = False  # all tasks of the job have ended
+
+        def take(task: Task) -> None:
+            if task.task_id in open_ids:
+                wire.refuse_schedule(task)
+            if task.state.terminal and task.task_id in open_ids:
+                open_ids.discard(task.task_id)
+                ended[task.task_id] = task
+                if on_ended is not None:
+                    on_ended(task)
+
+        async def read() -> int:
+            nonlocal is_over
+            tasks, index = await read_tasks(sorted(open_ids))
+            for task in tasks:
+                take(task)
+            is_over = bool(job_id) and all(task.state.terminal for task in tasks)
+            return index
+
+        named = tuple(open_ids) if len(open_ids) <= MAX_NAMED else ()
+        about = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=named)
+        async with contextlib.aclosing(self._changes(read, about)) as batches:
+            async for batch in batches:
+                if batch.interruption is not None and on_interruption is not None:
+                    on_interruption(batch.interruption)
+                for change in batch.changes:
+                    if change.task is not None:
+                        take(change.task)
+                    is_over = is_over or (bool(job_id) and change.change == "job_finished")
+                if not open_ids or is_over:
+                    break
+        return ended
+
+    async def wait_job(self, job_id: str, read_job: Callable[[], Awaitable[tuple[Job, int]]]) -> Job:
+        """Wait until all tasks of a job have ended, without a time limit. Return the job.
+
+        Args:
+            job_id: the job.
+            read_job: returns the job, and the index of the last log entry that its state includes.
+        """
+        job: Job
+
+        async def read() -> int:
+            nonlocal job
+            job, index = await read_job()
+            return index
+
+        about = WatchFilter(job_id=job_id, without_tasks=True)
+        async with contextlib.aclosing(self._changes(read, about)) as batches:
+            async for batch in batches:
+                if any(change.change == "job_finished" or change.task for change in batch.changes):
+                    await _until_answered(read)
+                if job.ended == job.total:
+                    break
+        return job
+
+    async def _changes(
+        self, read: Callable[[], Awaitable[int]], about: WatchFilter
+    ) -> AsyncGenerator[WatchBatch, None]:
+        """Read the current state, and then yield all later changes. The first batch is empty.
+
+        Args:
+            read: reads the state, and returns the index of the last log entry that it includes. It is called again if
+                changes are missing.
+        """
+        index = await _until_answered(read)
+        yield WatchBatch(changes=(), next_index=index + 1)
+        async with contextlib.aclosing(self.watch(index + 1, about)) as batches:
+            async for batch in batches:
+                if batch.gap:
+                    await _until_answered(read)
+                yield batch
+
+
+async def _until_answered(read: Callable[[], Awaitable[int]]) -> int:
+    """Repeat a read until it is answered. No pause is necessary, because each read takes some time before it fails."""
+    while True:
+        with contextlib.suppress(errors.Unavailable):
+            return await read()

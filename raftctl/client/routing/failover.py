@@ -1,0 +1,147 @@
+"""`Failover`: the one loop that asks one node after the other. Every caller has this shape::
+
+    tries = Tries(router, timeout_s)
+    while True:
+        try:
+            address = await tries.next()
+            return await router.ask(address, ...)
+        except errors.Unavailable as error:
+            await tries.failed(error)
+
+The caller decides which errors are worth another try. `Failover` decides which node is next, when to pause, when to give
+up, and which error to raise then.
+"""
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Mapping
+from typing import Literal
+
+from raftctl.client import errors
+from raftctl.client.routing import timeouts
+from raftctl.client.routing.channels import ChannelPool
+from raftctl.client.routing.rpc_errors import more_useful
+from raftd.base.backoff import ExponentialBackoff
+
+
+class Failover:
+    """Chooses the nodes for one request or stream.
+
+    A round ends when each node has failed once. After a pause, the next round begins with time limits that are twice
+    as long, so that a slow cluster can answer too.
+
+    Args:
+        timeout_s: give up after this many seconds without progress.
+        rounds: give up after this many rounds without progress.
+        prefer: ``any`` begins with the last known leader, but takes the first node that answers. ``leader`` and
+            ``follower`` move on if that node turns out to have the other role.
+        avoid: nodes to ask last although they may answer, by address. The one with the highest number is the last.
+        pause: the pauses between rounds, in seconds, if they differ from those in `limits`.
+
+    Attributes:
+        address: the node of the current try.
+        error: the most useful error since the last progress; None if there was none.
+        probe_s: how long a node may take in this round to show that it runs.
+        answer_s: how long it may take in this round to answer a short request.
+    """
+
+    def __init__(
+        self,
+        connections: ChannelPool,
+        timeout_s: float = math.inf,
+        *,
+        rounds: float = math.inf,
+        prefer: Literal["any", "leader", "follower"] = "any",
+        avoid: Mapping[str, int] | None = None,
+        pause: ExponentialBackoff[float] | None = None,
+    ) -> None:
+        self._connections = connections
+        self._timeout_s = timeout_s
+        self._rounds = rounds
+        self._prefer = prefer
+        self._avoid = {} if avoid is None else avoid
+        self._pause = pause or ExponentialBackoff(timeouts.FIRST_PAUSE_S, timeouts.LONGEST_PAUSE_S)
+        self.address = ""
+        self._furthest = 0
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget all failures, and count the timeout from now on. Call this when a stream has done something useful."""
+        self.error: errors.RaftdError | None = None
+        self.probe_s, self.answer_s = timeouts.FIRST_PROBE_S, timeouts.FIRST_TRY_S
+        self._deadline_s = time.monotonic() + self._timeout_s
+        self._rounds_left = self._rounds
+        self._failed: set[str] = set()  # the nodes that have failed in this round
+        self._pause.reset()
+
+    def progress(self, position: int) -> None:
+        """`restart` if a stream has come further than in all earlier tries. `position` counts bytes or log entries.
+
+        What is sent again after a failure does not count. Otherwise the tries could go on forever, without a pause.
+        """
+        if position > self._furthest:
+            self._furthest = position
+            self.restart()
+
+    @property
+    def left_s(self) -> float:
+        """The time until the timeout, in seconds."""
+        return self._deadline_s - time.monotonic()
+
+    async def next(self) -> str:
+        """Return the address of the next node that seems to run.
+
+        Raises:
+            Unavailable: the round or the time has ended without such a node. Pass this error to `failed`, too.
+        """
+        if self.left_s <= 0:
+            raise errors.NodeUnreachable("no node answered in time")
+        while True:
+            address = self.address = self._choose()
+            try:
+                if len(self._connections.nodes.addresses) > 1:  # otherwise there is no choice
+                    await self._connections.reach(address, min(self.left_s, self.probe_s), math.inf)
+            except errors.Unavailable as error:
+                self._note(error)
+                if self._is_round_over or self.left_s <= 0:
+                    raise
+            else:
+                if self._prefer == "any" or address == self._choose():
+                    return address
+
+    async def failed(self, error: errors.RaftdError) -> None:
+        """Note that the current try has failed. If it was the last of its round, pause.
+
+        Raises:
+            RaftdError: the most useful error, if the time or the rounds are used up.
+        """
+        most_useful = self._note(error)
+        if self._is_round_over:
+            self._rounds_left -= 1
+            if not self._rounds_left:
+                raise most_useful
+            await asyncio.sleep(min(self.left_s, self._pause.next_delay() * random.uniform(0.5, 1.0)))
+            self._failed.clear()
+            self.probe_s = min(2 * self.probe_s, timeouts.LONGEST_TRY_S)
+            self.answer_s = min(2 * self.answer_s, timeouts.LONGEST_TRY_S)
+        if self.left_s <= 0:
+            raise most_useful
+
+    def _choose(self) -> str:
+        order = self._connections.nodes.order(followers_first=self._prefer == "follower")
+        return min(order, key=lambda address: (address in self._failed, self._avoid.get(address, 0)))
+
+    @property
+    def _is_round_over(self) -> bool:
+        return self._failed.issuperset(self._connections.nodes.addresses)
+
+    def _note(self, error: errors.RaftdError) -> errors.RaftdError:
+        """Note the failure of the current try. Return the most useful error."""
+        self._failed.add(self.address)
+        if isinstance(error, errors.ChangePending):  # the leader says so, and all nodes would ask the leader
+            self._failed.update(self._connections.nodes.addresses)
+            self.error = None
+        self.error = more_useful(self.error, error)
+        return self.error

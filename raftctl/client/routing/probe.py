@@ -1,0 +1,173 @@
+"""Asks all nodes at the same time what they know."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+
+from raftctl.client import errors, wire
+from raftctl.client.models import Status
+from raftctl.client.nodes import Member, NodeInfo
+from raftctl.client.routing.router import Router
+from raftd.pb import admin_pb2 as admin
+from raftd.pb import scheduler_pb2 as pb
+
+
+class ClusterProbe:
+    """Asks all nodes at the same time, and collects the answers.
+
+    Attributes:
+        absent: nodes on this machine that cannot answer: ``down`` or ``paused``, by name.
+        asked: the addresses that were asked.
+        infos: the answers, by name.
+        silent: the addresses that did not answer.
+        clocks_ahead_ms: how far the clock of each node is ahead of this machine's, by name; negative if it is behind.
+        cuts: pairs of nodes; messages from the first to the second are dropped by fault injection.
+        status: the status of the cluster, as the leader answered.
+        problem: why the leader did not send its status.
+    """
+
+    def __init__(self, router: Router, answer_s: float) -> None:
+        self._router = router
+        self._nodes = router.nodes
+        self._answer_s = answer_s
+        self._worker_names: dict[str, str] = {}
+        self.absent: Mapping[str, str] = {}
+        self.asked: set[str] = set()
+        self.infos: dict[str, NodeInfo] = {}
+        self.silent: set[str] = set()
+        self.clocks_ahead_ms: dict[str, float] = {}
+        self.cuts: set[tuple[str, str]] = set()
+        self.status: Status | None = None
+        self.problem: errors.RaftdError | None = None
+
+    async def ask(
+        self,
+        addresses: Iterable[str],
+        request: pb.StatusRequest | None = None,
+        timeout_s: float = 0.0,
+    ) -> None:
+        """Ask nodes for their `NodeInfo` and, with a `request`, the leader for the status of the cluster."""
+        known = frozenset(self._nodes.addresses)
+        self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
+
+        async def one(address: str) -> None:
+            self.asked.add(address)
+            info = await self._info(address)
+            if info is None:
+                self.silent.add(address)
+                return
+            self.silent.discard(address)
+            self.infos[info.name] = info
+            # Only the leader knows the status. With --address, the client may not know the leader's address. In that
+            # case, send the request to a follower, which asks the leader.
+            leads = info.role == "leader" or (info.leader_address or address) not in known
+            if request is not None and leads:
+                try:
+                    answer = await self._router.ask(address, lambda s: s.scheduler.Status, request, timeout_s)
+                    self.status = wire.status(answer)
+                except errors.Unavailable as error:
+                    self.problem = error
+
+        await asyncio.gather(*map(one, addresses))
+
+    async def ask_workers(self, names: Sequence[str]) -> None:
+        """`ask` workers. Their names take the place of their addresses: a worker can claim that of another node."""
+        self._worker_names |= {name: name for name in names}
+        await self.ask(names)
+
+    async def ask_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+        """`ask` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
+        await self.ask([one for one in self._nodes.addresses if one not in self.asked], request, timeout_s)
+
+    async def ask_named_leader(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+        """`ask` the leader that the nodes have named, if it was not asked yet."""
+        for info in self.infos.values():
+            self._nodes.learn(info.leader or "", info.leader_address or "")
+        await self.ask_new(request, timeout_s)
+
+    async def _info(self, address: str) -> NodeInfo | None:
+        worker = self._worker_names.get(address, "")
+        name = worker or self._nodes.name_of(address)
+        if self.absent.get(name) == "paused":  # a paused node accepts connections but never answers
+            return None
+        # Clients send their tokens only to members, and members ask the workers.
+        asked = self._nodes.best if worker else address
+        try:
+            request, asked_ms = admin.NodeInfoRequest(), now_ms()
+            answer = await self._router.ask(
+                asked, lambda s: s.admin.NodeInfo, request, self._answer_s, worker
+            )
+            info = wire.NODE_INFO.from_message(answer)
+            self.clocks_ahead_ms[info.name] = -shift_between(asked_ms, answer.clock_ms, now_ms())
+            self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
+        except errors.Unavailable:
+            return None
+        if not worker:
+            self._nodes.learn(info.name, address)
+        return info
+
+    async def stale_statuses(self, recent_count: int) -> list[Status]:
+        """Return the status of the cluster as each node knows it, without asking the leader."""
+        request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
+
+        async def one(address: str) -> Status | None:
+            try:
+                answer = await self._router.ask(
+                    address, lambda s: s.scheduler.Status, request, self._answer_s
+                )
+            except errors.Unavailable:
+                return None
+            return wire.status(answer)
+
+        there = [address for address in self._nodes.addresses if address in self.asked - self.silent]
+        answers = await asyncio.gather(*map(one, there))
+        return [answer for answer in answers if answer is not None]
+
+    def silent_names(self) -> tuple[str, ...]:
+        """Return the names of the nodes that did not answer at any of their addresses."""
+        names = {
+            address: self._nodes.name_of(address) for address in self._nodes.addresses
+        } | self._worker_names
+        silent = dict.fromkeys(name for address, name in names.items() if address in self.silent)
+        return tuple(name for name in silent if name not in self.infos)
+
+
+async def ask_all(router: Router, answer_s: float) -> ClusterProbe:
+    """Ask all known nodes for their `NodeInfo`. If one of them leads, remember it."""
+    answers = ClusterProbe(router, answer_s)
+    await answers.ask_new()
+    if leader := leading(answers.infos.values()):
+        router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
+    return answers
+
+
+async def learn_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
+    """Add the members that the first answering node knows to the address book. Return them; none if no node answers."""
+    try:
+        answer = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
+    except errors.Unavailable:
+        return ()
+    for member in answer.members:
+        router.nodes.learn(member.name, member.address)
+    return wire.membership(answer, "", leads=False).members
+
+
+def leading(infos: Iterable[NodeInfo]) -> NodeInfo | None:
+    """Return the leader; None if no node leads.
+
+    If several nodes say that they lead, choose the one with the highest term. The others were replaced, and have not
+    noticed this yet.
+    """
+    return max((info for info in infos if info.role == "leader"), key=lambda info: info.term, default=None)
+
+
+def shift_between(asked_ms: float, shown_ms: float, answered_ms: float) -> float:
+    """Return how far to move the times of another clock, so that it shows a time between question and answer."""
+    return min(max(shown_ms, asked_ms), answered_ms) - shown_ms
+
+
+def now_ms() -> float:
+    """Return the time on the clock of this machine, in Unix milliseconds with fractions."""
+    return time.time_ns() / 1_000_000

@@ -1,0 +1,59 @@
+"""`Sender`: sends the requests of a client with its timeout, and finds out why one has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftctl.client import errors
+from raftctl.client.routing import diagnosis
+from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.router import Router
+
+
+class Sender:
+    """What all parts of one client share to send requests.
+
+    Attributes:
+        router: the connections to the nodes.
+        timeout_s: how long to repeat a request if its caller chooses no timeout, in seconds.
+    """
+
+    def __init__(self, router: Router, timeout_s: float) -> None:
+        self.router = router
+        self.timeout_s = timeout_s
+
+    def limit_s(self, timeout_s: float | None) -> float:
+        """Return `timeout_s`, or the client's timeout if it is None."""
+        return self.timeout_s if timeout_s is None else timeout_s
+
+    async def explain(self, failure: errors.Unavailable) -> errors.RaftdError:
+        """Ask all nodes for the cause of a failure, and return a more precise error."""
+        return await diagnosis.explain(self.router, failure)
+
+    async def call(
+        self,
+        pick: Pick[Req, Res],
+        request: Req,
+        timeout_s: float | None = None,
+        before_try: Callable[[Req], None] = lambda request: None,
+    ) -> Res:
+        """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
+        try:
+            return await self.router.call(pick, request, self.limit_s(timeout_s), before_try)
+        except errors.Unavailable as failure:
+            raise await self.explain(failure) from failure
+
+    async def call_once(
+        self,
+        pick: Pick[Req, Res],
+        request: Req,
+        timeout_s: float | None = None,
+        look: str = "raftctl raft members",
+    ) -> Res:
+        """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
+        try:
+            return await self.router.call_once(pick, request, self.limit_s(timeout_s), look)
+        except (errors.OutcomeUnknown, errors.TransferFailed):
+            raise  # these errors already say what has happened
+        except errors.Unavailable as failure:
+            raise await self.explain(failure) from failure

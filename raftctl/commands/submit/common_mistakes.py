@@ -1,0 +1,87 @@
+"""Command lines that ``submit`` and ``run`` could execute, but that probably mean something else."""
+
+import os
+import re
+import stat
+import sys
+from collections.abc import Sequence
+from typing import TextIO
+
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.other_tools import example_for
+from raftctl.cli.output import say
+from raftctl.cli.programs import is_assignment, is_command_line, is_script
+from raftctl.cli.suggestions import as_run
+from raftctl.client.models import Submission
+from raftctl.discovery.cluster_files import cluster_names
+from raftctl.errors import UsageError
+from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
+
+_KNOW_VALUES = ("find", "fd", "xargs", "parallel")
+"""Programs that replace ``{}`` themselves."""
+
+_READ_COMMANDS = ("bash", "sh", "zsh", "python", "python3", "ipython")
+"""Programs that read commands from the terminal if they have no arguments."""
+
+_DESCRIPTOR = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
+"""What a shell writes in place of ``<(...)``. bash and zsh choose numbers from 10 on."""
+
+
+def refuse_misunderstood(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
+    """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
+    number = options.cluster
+    if number is not None and number.isdecimal() and number not in cluster_names():
+        options.cluster = None  # otherwise, `-c` would be added to the suggestion
+        raise UsageError(
+            f"-c names a cluster, and there is no cluster {number!r}", example_for(["run", "--cpus-per-task"])
+        )
+    program = args[0] if kind == "shell" and args else kind
+    if is_assignment(program):
+        raise UsageError(f"{program} sets a variable, and is not a program", as_run(options.words))
+    if is_command_line(program):
+        raise UsageError(
+            f"{program!r} is a whole command line, not the name of a program", as_run(options.words)
+        )
+    if is_script(kind, *args):
+        raise UsageError("a python task calls a function, and does not run a script", as_run(options.words))
+    for word in args:
+        if "/fd/" in word and (found := re.search(_DESCRIPTOR, word)) and os.path.exists(found[1]):
+            raise UsageError(
+                f"a task cannot open {found[1]}, which this shell has made for <(...) or >(...)",
+                "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
+            )
+
+
+def note_not_waiting(options: GlobalOptions, submission: Submission, ident: str) -> None:
+    """Print notes about a program that was submitted to run in the background, if the user may expect more."""
+    if not options.machine and _is_file(sys.stdout):
+        say(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
+    if submission.array is None:
+        note_values(options, submission.args)
+
+
+def note_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
+    """Print a note for each variable of the user that a task with GPUs does not get."""
+    for name in GPU_VARIABLES if submission.gpus else ():
+        if name in submission.env or (name == GPU_ORDER and name in os.environ):
+            say(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
+
+
+def note_values(options: GlobalOptions, program: Sequence[str]) -> None:
+    """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
+    if "{}" in program and os.path.basename(program[0]) not in _KNOW_VALUES:
+        meant = example_for(["parallel"])
+        say(options, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
+
+
+def note_terminal(options: GlobalOptions, program: Sequence[str]) -> None:
+    """Print a note if a program without input reads commands from a terminal: it ends at once."""
+    if len(program) == 1 and os.path.basename(program[0]) in _READ_COMMANDS:
+        say(options, f"note: {program[0]} gets no input, because tasks have no terminal")
+
+
+def _is_file(stream: TextIO) -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    except OSError:  # it is closed, or an object that only collects text
+        return False

@@ -1,0 +1,99 @@
+"""Reads the table of ``--each-row``."""
+
+import csv
+import io
+import re
+from collections.abc import Sequence
+
+from raftctl import views
+from raftctl.base.text import count_of
+from raftctl.cli.options import GlobalOptions
+from raftctl.client.placeholders import MAX_KIND_CHARS, used_in
+from raftctl.commands.submit.option_values import content
+from raftctl.errors import UsageError
+
+_KEPT_COLUMNS = 16
+"""Tasks keep all cells of their row, for lists. Of a wider table, only the first and those that the command uses."""
+
+
+def read_table(
+    options: GlobalOptions, path: str, texts: Sequence[str], others: tuple[str, ...]
+) -> tuple[tuple[str, ...], dict[str, Sequence[str]]]:
+    """Return all column names of a CSV or TSV file, and the columns that tasks keep. Skip unnamed columns.
+
+    Args:
+        texts: the texts of the task in which values are replaced.
+        others: the names whose values come from other options.
+
+    Raises:
+        UsageError: the table is malformed, or lacks a column or a cell that the texts need.
+    """
+    file = "standard input" if path == "-" else path
+    rows = _rows(content(path, options.given_timeout_s).decode("utf-8-sig", "surrogateescape"), file)
+    if not rows:
+        raise UsageError(f"--each-row: {file} is empty")
+    first = min(rows)
+    header = _names([cell.strip() for cell in rows.pop(first)])
+    names = tuple(name for name in header if name is not None)
+    used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
+    # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
+    if all(map(str.isdecimal, used)):
+        raise UsageError(
+            f"{file} has no column that the command uses; "
+            f"its header, line {first}, names {', '.join(map(repr, names))}",
+            "begin the table with a line of names, and write {NAME} in the command",
+        )
+    if twice := [name for name in names if (*names, *others).count(name) > 1]:
+        raise UsageError(f"{file}, line {first}: the name {twice[0]} is there twice, or also in --each")
+    if not rows:
+        raise UsageError(f"{file} has no rows after its header")
+    for number, cells in rows.items():
+        if len(cells) != len(header):
+            found = count_of(len(cells), "cell")
+            raise UsageError(f"{file}, line {number} has {found}, but the header has {len(header)}")
+        if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
+            raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
+    valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
+    # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
+    listed = views.data.COLUMNS
+    own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
+    kept = used.union(valid if len(names) <= _KEPT_COLUMNS else [name for name in valid if name in own][:1])
+    places = {name: header.index(name) for name in names if name in kept}
+    return names, {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
+
+
+def _names(header: Sequence[str]) -> list[str | None]:
+    """Return the name of each column; None for a column that is left out.
+
+    In the output of ``task list -o csv``, ``name`` is the name of the task, and ``{name}`` and ``{}`` are its values.
+    """
+    braced = {cell: cell[1:-1] for cell in header if cell.startswith("{") and cell.endswith("}")}
+    return [braced.get(cell, cell) if cell and f"{{{cell}}}" not in braced else None for cell in header]
+
+
+def _delimiter(text: str) -> str:
+    """Return what separates the cells. Spreadsheets in Europe write semicolons, and do not put commas in quotes."""
+    header, *rows = re.findall(r"[^\r\n]+", re.sub(r'"[^"]*"', "x", text)) or [""]
+    found = [one for one in "\t;," if one in header]
+    return max(found, key=lambda one: sum(one in row for row in rows), default=",")
+
+
+def _rows(text: str, file: str) -> dict[int, list[str]]:
+    """Return the rows by the number of their first line, without those that have only empty cells."""
+    if named := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
+        text = text[named.end() :]
+    delimiter = named[1] if named else _delimiter(text)
+    reader = csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
+    )
+    rows, number = {}, 1
+    try:
+        for cells in reader:
+            if any("\0" in cell for cell in cells):
+                raise UsageError(f"{file}, line {number} contains a zero byte", "save the table as UTF-8")
+            if any(cells):
+                rows[number] = cells
+            number = reader.line_num + 1
+    except csv.Error as error:
+        raise UsageError(f"{file}, line {number}: {error}", 'within double quotes, write "" for "') from None
+    return rows

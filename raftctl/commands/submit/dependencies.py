@@ -1,0 +1,82 @@
+"""Finds the tasks and jobs that a submission refers to with ``--after`` and ``--in``."""
+
+import contextlib
+import re
+from collections.abc import Iterable
+
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.selectors import note_meanings
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import UnknownName
+from raftctl.client.models import Condition, Dependency
+from raftctl.client.reads import selectors
+from raftctl.errors import UsageError
+
+
+class DependencyResolver:
+    """Replaces names, ranges, lists and ``last`` by ids.
+
+    Each word is looked up only once, because thousands of submissions in a file can contain it.
+    """
+
+    def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
+        self._options = options
+        self._client = client
+        self._found: dict[tuple[str, bool], list[selectors.Resolution]] = {}
+
+    async def dependencies(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
+        """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
+
+        Args:
+            each: values of ``--after-each``.
+
+        Raises:
+            UnknownName: no task or job has such a name.
+        """
+        parts = [
+            split_condition(part)
+            for text in texts
+            for part in re.split(r"(?<=:ok),|(?<=:any),|(?<=:failed),", text)
+        ]
+        parts += [(word, Condition.EACH) for word in each]
+        found = []
+        for word, condition in parts:
+            # With several, ``:failed`` would need all of them to fail, so an alarm would miss a failure.
+            only_newest = condition in (Condition.EACH, Condition.FAILED)
+            for meant in await self._find(word, only_newest=only_newest):
+                ids = [meant.newest] if only_newest else meant.ids
+                found += [
+                    Dependency(one, Condition.ANY if one in meant.ignored else condition) for one in ids
+                ]
+        return tuple(found)
+
+    async def files(self, text: str) -> list[str]:
+        """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
+
+        Raises:
+            UnknownName: no task or job has such a name.
+        """
+        # A name can contain colons, too. So try the text before each colon, and the whole text.
+        first, *others = [found.start() for found in re.finditer(r":|\Z", text)]
+        for end in (first, *others):
+            with contextlib.suppress(UnknownName):
+                return [one.newest + text[end:] for one in await self._find(text[:end], only_newest=True)]
+        raise selectors.unknown(text[:first])
+
+    async def _find(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
+        if (key := (word, only_newest)) not in self._found:
+            self._found[key] = await selectors.find(self._client, [word])
+            note_meanings(self._options, self._found[key], only_newest=only_newest)
+        return self._found[key]
+
+
+def split_condition(text: str) -> tuple[str, Condition]:
+    """Separate ``:ok``, ``:any`` or ``:failed`` from the tasks that a dependency names."""
+    word, colon, condition = text.rpartition(":")
+    if colon and condition in ("ok", "any", "failed"):
+        return word, Condition(condition)
+    if re.fullmatch(r"[tj]\d+|last", word):  # otherwise, the colon can be part of a name
+        raise UsageError(
+            f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}", f"{word}:any"
+        )
+    return text, Condition.OK

@@ -1,0 +1,103 @@
+"""Commands that change several tasks and jobs at once, such as ``task cancel``."""
+
+from collections.abc import Callable, Sequence
+
+from raftctl import views
+from raftctl.base.identifiers import is_job, number_of
+from raftctl.base.text import count_of
+from raftctl.cli import output
+from raftctl.cli.options import GlobalOptions
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Affected, TaskState
+from raftd.errors import Refused
+
+_TOGETHER = 1_000  # how many tasks or jobs one request cancels
+
+
+async def cancel_everything(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
+    """Cancel all tasks and jobs of this user that have not ended, or those of all owners."""
+    me = await client.whoami()
+    if all_owners and me.role != "operator":
+        raise Refused(
+            f"--all-owners needs the role operator, but you have the role {me.role}", "raftctl cancel all"
+        )
+    owner = "" if all_owners else me.owner
+    # For each job and task: whether it runs, and a number that is lower for newer ones.
+    found = {
+        job.job_id: (job.running > 0, -job.first_task_id)
+        async for job in client.jobs(unfinished=True, owner=owner)
+    }
+    async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):
+        if task.job_id not in found:
+            found[task.task_id] = task.state is TaskState.RUNNING, -number_of(task.task_id)
+    # The leader starts no task during a request, but it can between two. So cancel running work last, because that
+    # frees slots. And cancel newer work first, because it may start when older work ends.
+    ids = sorted(found, key=found.__getitem__)
+    replies: list[Affected] = []
+    for start in range(0, len(ids), _TOGETHER):
+        replies += await client.cancel(*ids[start : start + _TOGETHER])
+    if replies:
+        show_cancelled(options, replies[::-1])
+    else:
+        output.say(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
+    if left := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
+        output.say(
+            options, f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(left)}"
+        )
+
+
+def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
+    """Print what a cancellation did to each task and job, then raise the first error."""
+    show_affected(options, replies, "cancelled_count", _cancelled_line)
+
+
+def show_paused(options: GlobalOptions, replies: Sequence[Affected], word: str) -> None:
+    """Print what was "paused" or "resumed", then raise the first error."""
+
+    def line(reply: Affected) -> str:
+        if not reply.count:
+            return f"{reply.id} has already ended"
+        text = (
+            f"{reply.id}: {count_of(reply.count, 'task')} {word}"
+            if is_job(reply.id)
+            else f"{reply.id} {word}"
+        )
+        may_run = word == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
+        return f"{text}; running tasks go on" if may_run else text
+
+    show_affected(options, replies, f"{word}_count", line)
+
+
+def show_affected(
+    options: GlobalOptions, replies: Sequence[Affected], count: str, line: Callable[[Affected], str]
+) -> None:
+    """Print what a command did to each task and job, then raise the first error.
+
+    Args:
+        count: how ``-o json`` names the number of affected tasks, for example ``changed_count``.
+        line: returns the text for one task or job.
+    """
+    replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
+    output.emit(
+        options,
+        output.one_or_all([views.data.affected(reply, count) for reply in replies]),
+        [reply.id for reply in replies if reply.error is None],
+        lambda: "\n".join(line(reply) for reply in replies if reply.error is None),
+    )
+    for reply in replies:
+        if reply.error is not None:
+            raise reply.error
+
+
+def _cancelled_line(reply: Affected) -> str:
+    if is_job(reply.id):
+        return f"{reply.id}: {count_of(reply.count, 'task')} cancelled"
+    if reply.state == "running":
+        return f"{reply.id} is being stopped"
+    if reply.count:
+        return f"{reply.id} cancelled"
+    return (
+        f"{reply.id} has already {reply.state}"
+        if reply.state != "cancelled"
+        else f"{reply.id} is already cancelled"
+    )

@@ -1,0 +1,57 @@
+"""Reads many tasks, such as all of a job, without waiting for one answer after the other."""
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from raftctl.base.text import count_of
+from raftctl.cli.runner import task_group
+from raftctl.client.async_client import PAGE_COUNT, READS_AT_ONCE, AsyncClient
+from raftctl.client.errors import EVICTED, TaskNotFound
+from raftctl.client.models import Task
+
+T = TypeVar("T")
+
+
+async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: bool = False) -> list[Task]:
+    """Return those of the tasks that have a record, in this order. Raises TaskNotFound if none has one."""
+    found = {
+        task.task_id: task
+        for start in range(0, len(task_ids), PAGE_COUNT)
+        async for task in client.tasks(task_ids=task_ids[start : start + PAGE_COUNT], stale=stale)
+    }
+    if not found:
+        return [await client.task(task_id, stale=stale) for task_id in task_ids]  # the node says why
+    return [found[task_id] for task_id in task_ids if task_id in found]
+
+
+def refuse_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
+    """Raise TaskNotFound if `read_tasks` has left out tasks. Call it after you have printed the others."""
+    if message := describe_missing(task_ids, tasks):
+        raise TaskNotFound(message, "raftctl settings")
+
+
+def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
+    """Return a message about the ids that are not among `tasks`; empty if there are none."""
+    found = {task.task_id for task in tasks}
+    missing = [task_id for task_id in task_ids if task_id not in found]
+    return f"{these_have(missing)} no record: not created yet, {EVICTED}" if missing else ""
+
+
+def these_have(task_ids: Sequence[str]) -> str:
+    """Return the beginning of a sentence: ``t3 has``, or ``t3 and 2 other tasks have``."""
+    first, *others = task_ids
+    return f"{first} and {count_of(len(others), 'other task')} have" if others else f"{first} has"
+
+
+async def read_each(
+    tasks: Sequence[Task], read: Callable[[Task], Coroutine[Any, Any, T]]
+) -> AsyncIterator[tuple[Task, T]]:
+    """Yield each task in turn with what `read` returns for it. Several reads run at the same time.
+
+    No request is open while the caller prints. A reader such as `less` can block it until the request has timed out.
+    """
+    for start in range(0, len(tasks), READS_AT_ONCE):
+        async with task_group() as group:
+            reads = [(task, group.create_task(read(task))) for task in tasks[start : start + READS_AT_ONCE]]
+        for task, reading in reads:
+            yield task, reading.result()

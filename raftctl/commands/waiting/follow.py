@@ -1,0 +1,316 @@
+"""Prints the output of a task while it runs, through all its attempts: for `run`, `submit --follow` and `logs -f`."""
+
+import asyncio
+import contextlib
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, asynccontextmanager, closing
+from functools import partial
+
+from raftctl.cli import output
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import alongside
+from raftctl.client import errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
+from raftctl.client.reads.task_output import Seen
+from raftctl.client.wire import refuse_hidden
+from raftctl.commands.waiting.messages import say_why_waiting
+from raftctl.commands.waiting.task_output import LogWriter, last_lines
+from raftctl.commands.waiting.transcript import Transcript, streams_in_files
+from raftd.base.backoff import ExponentialBackoff
+
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
+"""The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""
+
+_WAITING_S = 2.0
+"""After this time, a message says why a task has not started yet."""
+
+_RELEASE_S = 1.0
+"""How long a command that ends early tries to tell the node that it reads no more output."""
+
+_INTERRUPTED_S = 2.0
+"""After this time without a connection, a message says so. If one node is lost, another one answers sooner."""
+
+_LOST_NODE_S = 60.0
+"""How long to wait for the rest of the output of an attempt that has ended. Its node may be restarting."""
+
+
+_PRINTING = ThreadPoolExecutor(1, "output")
+"""The thread that prints output. There is only one: if it still writes the output of a lost attempt to a slow reader,
+the output of the next attempt must wait."""
+
+
+class Printer:
+    """Prints the output of a task in another thread, because a program such as `less` may read it slowly.
+
+    Meanwhile, Ctrl-C must work. The thread may still wait for the reader when raftctl ends.
+
+    Args:
+        transcript: leaves out what earlier attempts have written; None prints everything.
+    """
+
+    def __init__(self, transcript: Transcript | None) -> None:
+        self.transcript = transcript
+        self._writer = LogWriter()
+
+    async def write(self, chunk: LogChunk) -> None:
+        """Print a part of the output. Returns when it is written."""
+        await asyncio.get_running_loop().run_in_executor(_PRINTING, self._write, chunk)
+
+    def _write(self, chunk: LogChunk) -> None:
+        new = chunk if self.transcript is None else self.transcript.take(chunk)
+        if new is not None:
+            self._writer.write(new)
+
+
+class TaskWatch:
+    """The latest record of a task, which `watching` keeps up to date."""
+
+    def __init__(self, task: Task) -> None:
+        self.task = task
+        self._changed = asyncio.Event()
+
+    def update(self, task: Task) -> None:
+        """Replace the record."""
+        self.task = task
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def until(self, holds: Callable[[Task], bool]) -> Task:
+        """Wait until the task meets a condition. `holds` returns whether it does. Return the task."""
+        while not holds(self.task):
+            await self._changed.wait()
+        return self.task
+
+    def attempt(self, number: int) -> Attempt | None:
+        """Return an attempt; None if it has not begun, or if the cluster has forgotten it."""
+        return next((one for one in self.task.attempts if one.number == number), None)
+
+    def outcome(self, number: int) -> AttemptOutcome:
+        """Return how an attempt has ended; RUNNING if it has not, also if it has not begun."""
+        if (found := self.attempt(number)) is not None:
+            return found.outcome
+        last = self.task.last_attempt
+        is_forgotten = self.task.state.terminal or (last is not None and last.number > number)
+        return AttemptOutcome.LOST if is_forgotten else AttemptOutcome.RUNNING
+
+    async def until_ended(self, number: int) -> None:
+        """Wait until an attempt has ended."""
+        await self.until(lambda _: self.outcome(number) is not AttemptOutcome.RUNNING)
+
+    async def until_lost(self, number: int) -> None:
+        """Wait until the node of an attempt is lost."""
+        await self.until(lambda _: self.outcome(number) is AttemptOutcome.LOST)
+
+
+@asynccontextmanager
+async def watching(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
+    """Watch a task until the block ends. If the connection to the cluster is lost, try again."""
+    watch = TaskWatch(await client.task(task_id))
+    loop, later = asyncio.get_running_loop(), contextlib.ExitStack()
+
+    async def receive() -> None:
+        if watch.task.state.terminal:
+            return  # the record does not change any more
+        changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
+        async with aclosing(changes) as batches:
+            async for batch in batches:
+                later.close()  # cancels the message about the last interruption
+                if batch.interruption is not None:
+                    text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
+                    later.callback(loop.call_later(_INTERRUPTED_S, output.say, options, text).cancel)
+                for change in batch.changes:
+                    if change.task is not None:
+                        watch.update(change.task)
+                while batch.gap:
+                    with contextlib.suppress(errors.Unavailable):  # this takes some time before it fails
+                        watch.update(await client.task(task_id))
+                        break
+
+    with later:
+        async with alongside(receive()):
+            yield watch
+
+
+def transcript_of(options: GlobalOptions, task_id: str) -> closing[Transcript]:
+    """Return a context manager with the `Transcript` for a task whose output this command prints."""
+    return closing(Transcript(task_id, partial(output.say, options), is_terminal=sys.stdout.isatty()))
+
+
+async def follow_several(
+    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], attempt: int, tail: int | None
+) -> None:
+    """Print the output of tasks until they have ended, one after the other. Args are as in `print_output`."""
+    for task_id in task_ids:
+        if len(task_ids) > 1:
+            output.say(options, f"==> {task_id} <==")
+        async with watching(options, client, task_id) as watch:
+            refuse_hidden(watch.task)
+            if attempt:
+                await _follow_attempt(options, client, watch, attempt, tail, Printer(None))
+            else:
+                await follow_task(options, client, watch, tail=tail)
+
+
+async def follow_task(
+    options: GlobalOptions,
+    client: AsyncClient,
+    watch: TaskWatch,
+    *,
+    tail: int | None = None,
+    transcript: Transcript | None = None,
+) -> Task:
+    """Print the output of every attempt. Return the task when it has ended.
+
+    Args:
+        tail: print only this many lines of the output that exists already, and only of the last attempt; None for all.
+        transcript: given if the task was submitted with `complete_output`, and this is the program that reads it. Then
+            each part of the output is printed only once, even if the task runs several times.
+    """
+    if transcript is not None:
+        transcript.skipped = streams_in_files(watch.task)
+    shown = 0
+    if tail is not None:
+        shown = max((one.number for one in watch.task.attempts if not one.reserved), default=1) - 1
+    while True:
+        task = await _until_begun(options, client, watch, shown)
+        attempt = _next_attempt(task, shown)
+        if attempt is None:
+            return task
+        if again := _again(watch.attempt(shown), attempt):
+            output.say(options, f"{task.task_id}: {again}")
+        if transcript is not None:
+            # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
+            await asyncio.get_running_loop().run_in_executor(_PRINTING, transcript.begin_attempt)
+        shown = attempt.number
+        try:
+            await _follow_attempt(options, client, watch, shown, tail, Printer(transcript))
+        except BaseException:  # includes the cancellation after a signal or a closed pipe
+            if transcript is not None:
+                await _release(client, task.task_id, shown)
+            raise
+        tail = None
+
+
+async def _release(client: AsyncClient, task_id: str, attempt: int) -> None:
+    """Let the program go on without this command. If the node cannot be told, it notices this later."""
+    with contextlib.suppress(errors.RaftdError, TimeoutError):
+        async with asyncio.timeout(_RELEASE_S):
+            await client.release_output(task_id, attempt)
+
+
+def _next_attempt(task: Task, shown: int) -> Attempt | None:
+    return next((one for one in task.attempts if one.number > shown and not one.reserved), None)
+
+
+def _again(last: Attempt | None, attempt: Attempt) -> str:
+    """Return why a task runs again, and where; empty if no earlier attempt has run."""
+    if last is None or last.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
+        return ""
+    if last.outcome is AttemptOutcome.LOST:
+        return f"the connection to {last.node} is lost, so it runs again on {attempt.node}"
+    return f"attempt {last.number} {last.outcome}, so it runs again on {attempt.node}"
+
+
+async def _until_begun(options: GlobalOptions, client: AsyncClient, watch: TaskWatch, shown: int) -> Task:
+    """Wait until a new attempt has started, or the task has ended. Return the task.
+
+    Args:
+        shown: the number of the last attempt whose output was printed; 0 if there is none.
+    """
+
+    def begun(task: Task) -> bool:
+        return task.state.terminal or _next_attempt(task, shown) is not None
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_WAITING_S):
+            return await watch.until(begun)
+    task_id = watch.task.task_id
+    with contextlib.suppress(errors.Unavailable):  # `watching` reports a lost connection
+        explanation = await client.explain(task_id)
+        if not begun(explanation.task):
+            await say_why_waiting(options, client, explanation)
+    return await watch.until(begun)
+
+
+async def _follow_attempt(
+    options: GlobalOptions,
+    client: AsyncClient,
+    watch: TaskWatch,
+    number: int,
+    tail: int | None,
+    printer: Printer,
+) -> None:
+    """Print the output of an attempt until it has ended or its node is lost."""
+    ends = [asyncio.create_task(_print_attempt(options, client, watch, number, tail, printer))]
+    if watch.outcome(number) is AttemptOutcome.RUNNING:
+        # The client would try for a long time to read the rest of the output from a lost node.
+        ends.append(asyncio.create_task(watch.until_lost(number)))
+    try:
+        done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        for one in done:
+            one.result()
+    finally:
+        for one in ends:
+            one.cancel()
+        await asyncio.gather(*ends, return_exceptions=True)
+
+
+async def _print_attempt(
+    options: GlobalOptions,
+    client: AsyncClient,
+    watch: TaskWatch,
+    number: int,
+    tail: int | None,
+    printer: Printer,
+) -> None:
+    """Print the output of an attempt until it has ended. Reconnect if the stream is lost."""
+    task_id, seen, transcript = watch.task.task_id, Seen(), printer.transcript
+    if tail is not None:
+        with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
+            existing = [chunk async for chunk in client.logs(task_id, attempt=number)]
+            for chunk in last_lines([one for chunk in existing if (one := seen.fresh(chunk))], tail):
+                await printer.write(chunk)
+    # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
+    consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
+    pause, lost_at_s = ExponentialBackoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), None
+
+    def on_interruption(_: str) -> None:
+        nonlocal lost_at_s
+        node = "its node" if (attempt := watch.attempt(number)) is None else attempt.node
+        if lost_at_s is None:
+            lost_at_s = time.monotonic()
+            output.say(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
+        has_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
+        if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_S:
+            raise errors.LogsGone(f"{node} has the rest, but does not answer")
+
+    while True:
+        had_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
+        missing = ""
+        logs = client.logs(
+            task_id, attempt=number, follow=True, consume=consume, on_interruption=on_interruption
+        )
+        try:
+            async with aclosing(logs) as chunks:
+                async for chunk in chunks:
+                    lost_at_s = None
+                    if (fresh := seen.fresh(chunk)) is not None:
+                        await printer.write(fresh)
+        except (errors.LogsGone, errors.Unavailable) as error:
+            missing = error.message  # perhaps the attempt has not begun yet
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(pause.next_delay()):
+                await watch.until_ended(number)
+        # If the attempt has ended after a request that failed, its output may be there now. So ask again.
+        if had_ended or (not missing and watch.outcome(number) is not AttemptOutcome.RUNNING):
+            break
+    attempt = watch.attempt(number)
+    if missing and attempt is not None and attempt.started_at_ms is not None:
+        if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
+            transcript.miss(missing)
+        else:
+            output.say(options, f"the rest of the output cannot be read: {missing}")

@@ -1,0 +1,255 @@
+"""Prints the output of tasks, also while they run.
+
+What a task wrote to stdout goes to stdout, and what it wrote to stderr to stderr. Messages about the task go to stderr.
+"""
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Sequence
+
+from msgspec.structs import replace
+
+from raftctl import views
+from raftctl.base.identifiers import is_job
+from raftctl.base.text import count_of, printable, size
+from raftctl.cli import output
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import task_group
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.selectors import last_run
+from raftctl.client.reads.task_output import stdout_in_record
+from raftctl.client.wire import refuse_hidden
+from raftctl.commands.waiting.bulk_read import read_each
+from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.messages import warn_evicted
+from raftctl.commands.waiting.transcript import streams_in_files
+from raftctl.errors import CliError
+from raftd.errors import LogsGone, RaftdError
+
+
+class LogWriter:
+    """Writes a task's output to stdout and stderr. If a part of the output is missing, a message on stderr says so."""
+
+    def __init__(self) -> None:
+        self._in_line = False
+
+    def write(self, chunk: LogChunk) -> None:
+        """Write a part of the output. If the node did not keep this part, print how large it was."""
+        if chunk.left_out_bytes:
+            # Write this to stderr, because a program may read stdout.
+            line_end = "\n" if self._in_line else ""
+            output.print_error(
+                f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+            )
+            self._in_line = False
+            return
+        output.write_output(chunk.data, stderr=chunk.stream is OutputStream.STDERR)
+        self._in_line = not chunk.data.endswith(b"\n")
+
+    def end_line(self) -> None:
+        """On a terminal, begin a new line if the output has ended in the middle of one."""
+        if self._in_line and sys.stdout.isatty():
+            output.write_output(b"\n")
+        self._in_line = False
+
+
+def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
+    """Return the last lines of an output; all of them if `count` is None. Lines of stdout and stderr count together."""
+    if count is None or not chunks:
+        return list(chunks)
+    kept: list[LogChunk] = []
+    passed = -1 if chunks[-1].data.endswith(b"\n") else 0  # the last line end is part of the last line
+    for chunk in reversed(chunks):
+        start = len(chunk.data)
+        while passed < count and (found := chunk.data.rfind(b"\n", 0, start)) >= 0:
+            start, passed = found, passed + 1
+        if passed == count:
+            return [replace(chunk, data=chunk.data[start + 1 :]), *reversed(kept)]
+        kept.append(chunk)
+    return list(chunks)
+
+
+async def with_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
+    """Return these ids, with the last run in the place of each schedule. Raises NotFound if one has had no run."""
+    runs = {}
+    # A stale read, because output can be read while the cluster has no leader.
+    async for task in client.tasks(task_ids=[one for one in ids if not is_job(one)], stale=True):
+        if task.schedule is not None:
+            runs[task.task_id] = last_run(task)
+    return list(dict.fromkeys(runs.get(one, one) for one in ids))
+
+
+async def print_output(
+    options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
+) -> None:
+    """Print what a task has written so far.
+
+    Args:
+        attempt: the number of an attempt; 0 for the last one.
+        tail: print only this many of the last lines; None for all.
+    """
+    # Fetch all output before printing it, so that no other message appears in the middle of the output.
+    _print_chunks(options, last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail))
+
+
+def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: str = "") -> bool:
+    """Print an output, below a heading on stderr if it is not empty. Return whether it has all of stdout."""
+    if chunks and heading:
+        output.say(options, heading)
+    writer = LogWriter()
+    for chunk in chunks:
+        writer.write(chunk)
+    writer.end_line()
+    if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
+        output.say(options, f"note: attempt {superseded} is not the current one: the task was started again")
+    return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
+
+
+def _with_output(
+    client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skips_files: bool = False
+) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
+    """Yield each task in turn with its output, or with the reason why that cannot be read.
+
+    Args:
+        skips_files: leave out the streams that a task writes to files.
+    """
+
+    async def read(task: Task) -> list[LogChunk] | RaftdError:
+        skipped = streams_in_files(task) if skips_files else set()
+        if not task.attempts or (not attempt and task.attempts[-1].silent) or skipped == set(OutputStream):
+            return []
+        try:
+            logs = client.logs(task.task_id, attempt=attempt)
+            return [chunk async for chunk in logs if chunk.stream not in skipped]
+        except RaftdError as error:
+            return error
+
+    return read_each(tasks, read)
+
+
+async def print_several(
+    options: GlobalOptions,
+    client: AsyncClient,
+    ids: Sequence[str],
+    attempt: int,
+    tail: int | None,
+    *,
+    failed_only: bool,
+) -> None:
+    """Print the output of tasks and of all tasks of jobs, each below a heading. Args are as in `print_output`."""
+    states = [TaskState.FAILED] if failed_only else []
+    is_empty = True
+    for ident in ids:
+        if is_job(ident):
+            tasks = [task async for task in client.tasks(states=states, job_id=ident)]
+            warn_evicted(await client.job(ident))
+        else:
+            tasks = [await client.task(ident)]
+        refuse_hidden(*tasks)
+        reasons = Counter[tuple[TaskState, str]]()
+        wanted = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
+        shown = [task for task in wanted if not _is_repeated(task, reasons)]
+        async for task, found in _with_output(client, shown, attempt):
+            is_empty = False
+            _print_with_reason(options, task, found, attempt, tail)
+        if left_out := reasons.total() - len(reasons):
+            text = f"{count_of(left_out, 'more task')} ended in the same way without running"
+            output.say(options, f"{text}; to see all: raftctl task list --job {ident}")
+    if is_empty and failed_only:
+        output.say(options, "none of these tasks has failed")
+
+
+def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
+    """Return whether a task has ended without running, for the same reason as an earlier one. Count it in `reasons`.
+
+    A cancelled job can have thousands of such tasks, and one line for each reason is enough.
+    """
+    if task.attempts or not task.state.terminal:
+        return False
+    reasons[task.state, task.reason] += 1
+    return reasons[task.state, task.reason] > 1
+
+
+def _print_with_reason(
+    options: GlobalOptions,
+    task: Task,
+    found: Sequence[LogChunk] | RaftdError,
+    attempt: int = 0,
+    tail: int | None = None,
+    skipped: Collection[OutputStream] = (),
+) -> bool:
+    """Print the output of a task below a heading, and why it failed or was cancelled.
+
+    Returns:
+        Whether all of its stdout was printed.
+    """
+    if isinstance(found, RaftdError):
+        stdout = None if attempt or tail is not None else stdout_in_record(task)
+        stdout = b"" if OutputStream.STDOUT in skipped else stdout
+        is_complete = stdout is not None
+        missing = "stderr" if is_complete else "output"
+        # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
+        has_started = any(one.started_at_ms is not None for one in task.attempts)
+        if has_started or not (task.state is TaskState.CANCELLED and isinstance(found, LogsGone)):
+            output.say(options, f"the {missing} of {task.task_id} cannot be read: {found.message}")
+        output.write_output(stdout or b"")
+    else:
+        # If stdout goes to a file, the terminal would show nothing but headings.
+        is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+        heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
+        is_complete = _print_chunks(options, last_lines(found, tail), heading)
+    if task.state in (TaskState.FAILED, TaskState.CANCELLED):
+        output.say(options, views.tasks.ending(task))
+    return is_complete
+
+
+async def print_when_ended(
+    options: GlobalOptions,
+    client: AsyncClient,
+    task_ids: Sequence[str],
+    job_id: str,
+    downloads: Downloads | None,
+) -> tuple[list[Task], list[str]]:
+    """Print the output of each task when it ends, and fetch its files, until all have ended.
+
+    Args:
+        job_id: the job that all of them belong to; empty if there is none.
+
+    Returns:
+        The tasks, and the ids of those that have succeeded but whose stdout was not printed completely.
+    """
+    ended: asyncio.Queue[Task | None] = asyncio.Queue()
+    incomplete: list[str] = []
+
+    async def print_all() -> None:
+        reasons = Counter[tuple[TaskState, str]]()  # the summary at the end has the numbers
+        is_over = False
+        while not is_over:
+            waiting = [await ended.get(), *(ended.get_nowait() for _ in range(ended.qsize()))]
+            is_over = waiting[-1] is None
+            shown = [task for task in waiting if task is not None and not _is_repeated(task, reasons)]
+            async for task, found in _with_output(client, shown, skips_files=True):
+                if downloads is not None:
+                    await downloads.fetch(task)
+                is_complete = _print_with_reason(options, task, found, skipped=streams_in_files(task))
+                if not is_complete and task.state is TaskState.SUCCEEDED:
+                    incomplete.append(task.task_id)
+
+    async with task_group() as group:
+        group.create_task(print_all())
+        tasks = await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
+        ended.put_nowait(None)
+    return tasks, incomplete
+
+
+def refuse_incomplete(task_ids: Sequence[str]) -> None:
+    """Raise CliError if there are tasks whose stdout was not printed completely."""
+    if task_ids:
+        first, *others = task_ids
+        tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
+        raise CliError(
+            f"a part of the stdout of {tasks} is missing",
+            "--stdout 'logs/{}.log', because a node keeps only 1 MiB for each task of a job",
+        )
