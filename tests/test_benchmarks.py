@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from scripts._bench import peers, release, report, rounds, systems, work
+from scripts.lib.bench import peers, release, report, rounds, systems, work
 
 CALLS = {
     "version": "Ray 1",
@@ -46,7 +46,7 @@ def found() -> report.Comparison:
 
 
 def test_the_tables_show_medians_ranges_and_cpu_time(found: report.Comparison) -> None:
-    lines = report.tables(found).splitlines()
+    lines = report.render_tables(found).splitlines()
     assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
     assert (
         "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
@@ -70,14 +70,14 @@ def test_a_figure_is_divided_by_its_baseline_of_the_same_round() -> None:
         "pool": [{"version": "2", "result_ms": took_ms} for took_ms in (1.0, 300.0)],
         "cp": [{"version": "3", "in_ms": 100.0}] * 2,
     }
-    text = report.tables(report.Comparison({}, 2, figures))
+    text = report.render_tables(report.Comparison({}, 2, figures))
     for cells in ("process pool | 3.00 |", "`sync` | 8.00 |", "SDK | 0.90 |", "ideal speed | 0.80 |"):
         assert cells in text
 
 
 @pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
 def test_the_cores_are_half_busy_if_a_task_is_as_long_as_its_cost(cost_ms: float) -> None:
-    found_ms = work.half_busy_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
+    found_ms = work.find_min_granularity_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
     assert found_ms == pytest.approx(cost_ms, rel=0.02)
 
 
@@ -98,7 +98,7 @@ def test_only_the_part_between_the_markers_is_replaced(found: report.Comparison,
 
 def test_every_system_can_be_measured_and_has_a_title() -> None:
     assert peers.PEERS.keys() == systems.SYSTEMS.keys() == report.TITLES.keys() - {report.BEFORE}
-    assert rounds.FIGURES.keys() == report.FIGURES.keys()
+    assert rounds.METRICS.keys() == report.METRICS.keys()
 
 
 @pytest.mark.parametrize(
@@ -113,14 +113,14 @@ def test_every_system_can_be_measured_and_has_a_title() -> None:
 def test_a_figure_is_slower_than_the_release_if_all_rounds_but_one_say_so(
     key: str, values: tuple[int, ...], is_too_slow: bool
 ) -> None:
-    before = dict.fromkeys(report.FIGURES, 100)
+    before = dict.fromkeys(report.METRICS, 100)
     figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
-    assert release.too_slow(report.Comparison({}, 5, figures)) == [key] * is_too_slow
+    assert release.find_regressions(report.Comparison({}, 5, figures)) == [key] * is_too_slow
 
 
 def test_the_measuring_process_imports_no_internals() -> None:
     """It also runs against the last release, whose internal modules have other names."""
-    program = "import sys; sys.modules.update(raftd=None, raftctl=None); import scripts._bench.rounds"
+    program = "import sys; sys.modules.update(raftd=None, raftctl=None); import scripts.lib.bench.rounds"
     subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
     imports = re.findall(r"(?:from|import) (raft[\w.]+)", inspect.getsource(systems.RaftScheduler))
     assert set(imports) == {"raftctl"}

@@ -75,7 +75,7 @@ def python_files() -> tuple[Path, ...]:
 @cache
 def text_files() -> tuple[Path, ...]:
     """Return all texts except generated ones: code, scripts, protos, documents, settings."""
-    scripts = [path for path in (ROOT / "scripts").iterdir() if path.is_file()]
+    scripts = repository_files("scripts/*", "scripts/lib/*")
     documents = repository_files("*.md", "docs/**/*.md", "protos/**/*.proto")
     return (
         *python_files(),
@@ -343,7 +343,7 @@ def project() -> dict[str, Any]:
 
 
 def scripts() -> list[Path]:
-    found = (path for path in (ROOT / "scripts").iterdir() if path.is_file() and path.suffix != ".py")
+    found = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
     return [*sorted(found), ROOT / ".ci" / "run"]
 
 
@@ -446,7 +446,7 @@ def test_every_file_with_tests_is_run() -> None:
 def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:
     def is_accepted(source: str) -> bool:
         (tmp_path / "rule.py").write_text(source)
-        check = [sys.executable, str(ROOT / "scripts" / "_check_rules.py"), str(tmp_path)]
+        check = [sys.executable, str(ROOT / "scripts" / "lib" / "check_rules.py"), str(tmp_path)]
         return subprocess.run(check, capture_output=True, check=False).returncode == 0
 
     assert not is_accepted("key = id(spec)\n")

@@ -102,7 +102,9 @@ def served_lab() -> Iterator[LabPage]:
     program = find_chromium()
     assert program, "this needs the browser Chromium (package chromium)"
     with tempfile.TemporaryDirectory() as site:
-        subprocess.run([sys.executable, ROOT / "scripts" / "_lab.py", "--build", PATH], cwd=site, check=True)
+        subprocess.run(
+            [sys.executable, ROOT / "scripts" / "lib" / "lab.py", "--build", PATH], cwd=site, check=True
+        )
         handler = partial(PlainHandler, directory=site)
         with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, browser(program) as page:
             Thread(target=server.serve_forever).start()

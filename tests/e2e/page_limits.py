@@ -18,7 +18,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from raftctl.dashboard.access import TOKEN_HEADER
-from scripts._bench.processes import cpu_ms, descendants
+from scripts.lib.bench.processes import cpu_ms, descendants
 from tests.browser import Page, browser, find_chromium
 from tests.e2e.conftest import ProcessCluster, patient_cluster
 from tests.e2e.test_dashboard import TIMEOUT_S, killed_at_the_end, loaded_files

@@ -11,20 +11,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from scripts import _lab
+from scripts.lib import lab
 
 SHA256 = hashlib.sha256(b"right\n").hexdigest()
 
 
 @pytest.fixture(autouse=True)
 def _own_downloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_lab, "DOWNLOADS", tmp_path / "down loads")
+    monkeypatch.setattr(lab, "DOWNLOADS", tmp_path / "down loads")
 
 
 def test_the_archive_has_all_that_the_lab_imports(tmp_path: Path) -> None:
     wheel = tmp_path / "empty.whl"
     zipfile.ZipFile(wheel, "w").close()
-    with zipfile.ZipFile(io.BytesIO(_lab.python_archive(wheel))) as archive:
+    with zipfile.ZipFile(io.BytesIO(lab.build_python_archive(wheel))) as archive:
         archive.extractall(tmp_path)
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)
     modules = ", ".join(f"docs.lab.{path.stem}" for path in tmp_path.glob("docs/lab/*.py"))
@@ -33,30 +33,30 @@ def test_the_archive_has_all_that_the_lab_imports(tmp_path: Path) -> None:
 
 
 def test_the_page_gets_the_colours_of_the_dashboard() -> None:
-    assert _lab.page_files()["dashboard/colours.css"].count(b"--term-0:") == 2, "light and dark"
+    assert lab.read_page_files()["dashboard/colours.css"].count(b"--term-0:") == 2, "light and dark"
 
 
 def test_a_package_is_checked_and_fetched_only_once() -> None:
     with pytest.raises(SystemExit, match="cannot fetch package"):
-        _lab.download("package", SHA256, ["false"])
+        lab.download("package", SHA256, ["false"])
     with pytest.raises(SystemExit, match="does not have the SHA-256"):
-        _lab.download("package", SHA256, ["sh", "-c", "echo wrong >> package"])
-    path = _lab.download("package", SHA256, ["sh", "-c", "echo right >> package"])
-    assert _lab.download("package", SHA256, ["false"]) == path
+        lab.download("package", SHA256, ["sh", "-c", "echo wrong >> package"])
+    path = lab.download("package", SHA256, ["sh", "-c", "echo right >> package"])
+    assert lab.download("package", SHA256, ["false"]) == path
 
 
 def test_without_npm_the_error_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match=r"npm is not installed.*\ntry: apt-get install npm"):
-        _lab.build(tmp_path / "lab")
+        lab.build(tmp_path / "lab")
 
 
 def test_another_site_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "index.html").write_text("my course")
     with pytest.raises(SystemExit, match="has other files"):
-        _lab.build(tmp_path)
+        lab.build(tmp_path)
 
 
 def test_a_port_in_use_names_the_option(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(SystemExit, match="--port 0"):
-        _lab.serve(tmp_path, taken.getsockname()[1])
+        lab.serve(tmp_path, taken.getsockname()[1])

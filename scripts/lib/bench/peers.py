@@ -27,13 +27,13 @@ from typing import Any
 
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.process import marked_with, send_signal, wait_gone
-from scripts._bench import report
-from scripts._bench.report import BEFORE, OURS
-from scripts._bench.rounds import figures_of
-from scripts._bench.systems import SYSTEMS
+from scripts.lib.bench import report
+from scripts.lib.bench.report import BEFORE, OURS
+from scripts.lib.bench.rounds import figures_of
+from scripts.lib.bench.systems import SYSTEMS
 from tests.old_versions import packages_of
 
-ROOT = Path(__file__).parent.parent.parent
+ROOT = Path(__file__).parents[3]
 ROUNDS = 3
 DURATION_S = 1.0
 TIMEOUT_S = 900.0
@@ -111,8 +111,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add(
         "--only",
         nargs="+",
-        choices=[*report.FIGURES, "baselines"],
-        default=list(report.FIGURES),
+        choices=[*report.METRICS, "baselines"],
+        default=list(report.METRICS),
         help="only these figures; baselines stands for all in the table with that name",
     )
     add("--before", metavar="CODE", help="also measure this checkout or git revision of the project")
@@ -128,7 +128,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error("--rounds, --seconds and --scale must be greater than 0")
     if "baselines" in asked.only:
         asked.only = [
-            name for name in report.FIGURES if name in {*asked.only, *report.BASELINES, "array_sdk"}
+            name for name in report.METRICS if name in {*asked.only, *report.BASELINES, "array_sdk"}
         ]
     return asked
 
@@ -143,10 +143,10 @@ def main(arguments: Sequence[str]) -> None:
             if figures_of(SYSTEMS[name], asked.only) and (python := environments.prepare(name)):
                 runners[name] = Runner(name, python, environments.path)
         found = compare(runners, asked.rounds, asked.seconds, asked.only, asked.scale)
-    print(report.tables(found), report.ratios(found), sep="\n\n")
+    print(report.render_tables(found), report.ratios(found), sep="\n\n")
     if not found.is_complete:
         sys.exit("docs/performance.md is unchanged: a measurement has failed")
-    has_all = runners.keys() >= PEERS.keys() and set(asked.only) == set(report.FIGURES)
+    has_all = runners.keys() >= PEERS.keys() and set(asked.only) == set(report.METRICS)
     if has_all and asked.rounds >= ROUNDS and asked.seconds >= DURATION_S and asked.scale == 1:
         report.write(found, ROOT / "docs")
         tell("wrote docs/performance.md")
@@ -251,7 +251,7 @@ def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: flo
             MARK: mark,
         }
         arguments = (runner.system, str(duration_s), str(scale), *wanted)
-        command = (str(runner.python), "-m", "scripts._bench.rounds", *arguments)
+        command = (str(runner.python), "-m", "scripts.lib.bench.rounds", *arguments)
         with open(Path(home, "errors"), "w+", encoding="utf-8") as errors:
             try:
                 ran = subprocess.run(

@@ -22,8 +22,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from scripts._bench import processes
-from scripts._bench.etcd_client import EtcdClient
+from scripts.lib.bench import processes
+from scripts.lib.bench.etcd_client import EtcdClient
 
 WORKERS = 3
 """How many processes run calls in each system: a cluster of three nodes has one slot on each."""
@@ -423,12 +423,12 @@ class Celery(CallSystem):
         durable = ("--appendonly", "yes", "--appendfsync", self.fsync, "--save", "")
         self._redis = _start_quietly(("redis-server", "--port", "0", "--unixsocket", path, *durable))
         self._wait_for_redis(path)
-        from scripts._bench.celery_app import task
+        from scripts.lib.bench.celery_app import task
 
         worker = ("worker", "--concurrency", str(WORKERS), "--loglevel", "error")
         quiet = ("--without-gossip", "--without-mingle", "--without-heartbeat")
         self._worker = _start_quietly(
-            (sys.executable, "-m", "celery", "-A", "scripts._bench.celery_app", *worker, *quiet)
+            (sys.executable, "-m", "celery", "-A", "scripts.lib.bench.celery_app", *worker, *quiet)
         )
         self._task: Any = task
 

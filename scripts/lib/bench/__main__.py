@@ -7,7 +7,7 @@ import os
 import sys
 import tempfile
 
-from scripts._bench import clusters, leader, overload, peers, pool, release, state, steady
+from scripts.lib.bench import clusters, leader, overload, peers, pool, release, state, steady
 
 MEASUREMENTS = {
     one.__name__: one

@@ -20,8 +20,8 @@ from raftctl.client.routing.router import Router
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from scripts._bench.clusters import RAFTCTL, figure, raftctl, seconds
-from scripts._bench.processes import cpu_ms
+from scripts.lib.bench.clusters import RAFTCTL, figure, raftctl, seconds
+from scripts.lib.bench.processes import cpu_ms
 
 SLOTS = 8
 WORKERS_IN_A_PROCESS = 250
@@ -48,7 +48,7 @@ async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncItera
     with tempfile.TemporaryDirectory() as scratch:
         invite = (RAFTCTL, "cluster", "invite", "farm", "--role", "worker", "-q")
         await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
-        program, children = (sys.executable, "-m", "scripts._bench.workers", f"{scratch}/farm.join"), []
+        program, children = (sys.executable, "-m", "scripts.lib.bench.workers", f"{scratch}/farm.join"), []
         try:
             for first in range(0, count, WORKERS_IN_A_PROCESS):
                 numbers = first, min(WORKERS_IN_A_PROCESS, count - first), SLOTS, task_s

@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from scripts._bench.clusters import figure, seconds
+from scripts.lib.bench.clusters import figure, seconds
 from tests.hosts import network
 from tests.slurm import start_slurm
 

@@ -15,7 +15,7 @@ from raftctl import Client, Future, LocalCluster, RaftExecutor
 from raftctl.client import models as m
 from raftctl.client.sync_client import BlockingAdministration
 
-OUT = Path(__file__).parent.parent / "docs" / "reference.md"
+OUT = Path(__file__).parents[2] / "docs" / "reference.md"
 WIDTH = 120
 
 HEAD = """# Reference of the SDK

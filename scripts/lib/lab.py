@@ -27,7 +27,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NoReturn
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DOWNLOADS = ROOT / "build" / "lab-downloads"
 DASHBOARD = ROOT / "raftctl" / "dashboard" / "page"
 
@@ -126,7 +126,7 @@ def msgspec_wheel() -> Path:
     return download(name, MSGSPEC_SHA256, [*command, f"msgspec=={MSGSPEC}"])
 
 
-def python_archive(wheel: Path) -> bytes:
+def build_python_archive(wheel: Path) -> bytes:
     """Return ``lab.zip``: the wheel, which is a zip file, with the files of this repository added."""
     content = io.BytesIO(wheel.read_bytes())
     with zipfile.ZipFile(content, "a", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
@@ -136,7 +136,7 @@ def python_archive(wheel: Path) -> bytes:
     return content.getvalue()
 
 
-def page_files() -> dict[str, bytes]:
+def read_page_files() -> dict[str, bytes]:
     """Return the lab's page, and the files that it shares with the dashboard."""
     own = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
     files = {path.name: path.read_bytes() for path in own}
@@ -159,10 +159,10 @@ def build(folder: Path) -> None:
         fail(f"{folder} has other files, which the lab could overwrite", "a new or empty directory")
     pyodide = pyodide_files()
     wheel = msgspec_wheel()
-    files = {"lab.zip": python_archive(wheel), **pyodide}
+    files = {"lab.zip": build_python_archive(wheel), **pyodide}
     files["sizes.json"] = json.dumps({name: len(content) for name, content in files.items()}).encode()
     files["licences.txt"] = licences(wheel)
-    for name, content in (files | page_files()).items():
+    for name, content in (files | read_page_files()).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
 

@@ -1,6 +1,6 @@
 """One round of ``scripts/bench peers`` for one system, in a process with the Python of that system's environment::
 
-    python -m scripts._bench.rounds SYSTEM SECONDS SCALE MEASUREMENT...
+    python -m scripts.lib.bench.rounds SYSTEM SECONDS SCALE MEASUREMENT...
 
 It starts the system on this machine, measures it, stops it, and prints the figures as one line of JSON.
 """
@@ -20,8 +20,8 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from scripts._bench import processes, work
-from scripts._bench.systems import (
+from scripts.lib.bench import processes, work
+from scripts.lib.bench.systems import (
     SYSTEMS,
     CallSystem,
     FileSystem,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftctl.commands.bench import timing
 else:  # `raftctl` can be an old version here, and all systems must be timed by the same code
     _spec = importlib.util.spec_from_file_location(
-        "timing", Path(__file__).parents[2] / "raftctl/commands/bench/timing.py"
+        "timing", Path(__file__).parents[3] / "raftctl/commands/bench/timing.py"
     )
     timing = importlib.util.module_from_spec(_spec)
     _spec.loader.exec_module(timing)
@@ -56,7 +56,7 @@ Some systems look for results only once a second. A small burst would measure th
 
 Burst = Callable[[int], Awaitable[None]]
 
-FIGURES: dict[str, type] = {
+METRICS: dict[str, type] = {
     "failover_ms": StoreSystem,  # first, because a killed node would have to load what the others have stored
     "silent_ms": StoreSystem,
     "call_ms": CallSystem,
@@ -83,7 +83,7 @@ FIGURES: dict[str, type] = {
 
 def figures_of(system: type[System], wanted: Collection[str]) -> list[str]:
     """Return those of the wanted figures that a system has."""
-    return [name for name, kind in FIGURES.items() if name in wanted and issubclass(system, kind)]
+    return [name for name, kind in METRICS.items() if name in wanted and issubclass(system, kind)]
 
 
 class Round:
@@ -104,7 +104,7 @@ class Round:
         self.cpu_ms: dict[str, dict[str, float]] = {}
 
     async def figure(self, name: str) -> float:
-        """Return one of the system's `FIGURES`: a time in milliseconds, a share, or operations a second."""
+        """Return one of the system's `METRICS`: a time in milliseconds, a share, or operations a second."""
         system: Any = self._system
         match name:
             case "failover_ms" | "silent_ms":
@@ -113,7 +113,9 @@ class Round:
             case "busy":
                 return work.busy_share(system.map_each, 3 * self._duration_s, 3.0)
             case "half_busy_ms":
-                return work.half_busy_ms(partial(work.busy_share, system.call_each, self._duration_s / 2))
+                return work.find_min_granularity_ms(
+                    partial(work.busy_share, system.call_each, self._duration_s / 2)
+                )
             case "array" | "array_sdk":
                 run = system.array_by_command if name == "array" else system.array_by_sdk
                 run(10)  # Python compiles the modules of a new checkout

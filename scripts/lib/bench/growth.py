@@ -1,4 +1,4 @@
-"""A single node that writes log entries as fast as its disk takes them: ``python -m scripts._bench.growth DIR PORT N``.
+"""A single node that writes log entries as fast as its disk takes them: ``python -m scripts.lib.bench.growth DIR PORT N``.
 
 `clusters.growth` runs this in a process of its own. It prints the memory of the process in MiB (at the start, at most,
 at the end), the seconds that it took, the first and last index of the log, and the size of the log in MiB.
@@ -21,7 +21,7 @@ from raftd.node import proposals
 from raftd.scheduler.state.commands import Cancel
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory
-from scripts._bench.processes import memory_mib
+from scripts.lib.bench.processes import memory_mib
 
 AT_ONCE = 2_000
 

@@ -18,7 +18,7 @@ from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
-from scripts._bench.clusters import cluster, figure, raftctl
+from scripts.lib.bench.clusters import cluster, figure, raftctl
 
 CALLERS = 128
 IN_FLIGHT = 4

@@ -4,7 +4,7 @@ import os
 
 from celery import Celery
 
-from scripts._bench.systems import square
+from scripts.lib.bench.systems import square
 
 app = Celery(broker=os.environ["BENCH_REDIS"], backend=os.environ["BENCH_REDIS"])
 # A worker acknowledges a task after it has run, so that no task is lost if the worker is killed. This project promises

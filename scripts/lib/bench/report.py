@@ -131,7 +131,7 @@ TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
     "Programs": PROGRAMS,
     "Commits": COMMITS,
 }
-FIGURES = {key: column for columns in TABLES.values() for key, column in columns.items()}
+METRICS = {key: column for columns in TABLES.values() for key, column in columns.items()}
 
 BASELINES = {
     **dict.fromkeys(VALUES, "the time of a process pool"),
@@ -142,7 +142,7 @@ BASELINES = {
 """The figures that are also shown as multiples of a baseline, and the names of the baselines."""
 
 
-def tables(found: Comparison) -> str:
+def render_tables(found: Comparison) -> str:
     """Return the part of the document that is generated."""
     lines = []
     for title, columns in TABLES.items():
@@ -160,7 +160,7 @@ def tables(found: Comparison) -> str:
 
 def ratios(found: Comparison) -> str:
     """Return a table that says how many times as fast as each other system this project is."""
-    keys = [key for key in FIGURES if found.systems(key)]
+    keys = [key for key in METRICS if found.systems(key)]
     rows = [
         [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in keys)]
         for system in found.figures
@@ -173,7 +173,7 @@ def _baselines(found: Comparison) -> Iterator[str]:
     """Yield a table with the figures of this project as multiples of their baselines."""
     systems = [system for system in (BEFORE, OURS) if system in found.figures]
     rows = [
-        [FIGURES[key][0], baseline, *(_spread(_multiples(found, system, key), _ratio) for system in systems)]
+        [METRICS[key][0], baseline, *(_spread(_multiples(found, system, key), _ratio) for system in systems)]
         for key, baseline in BASELINES.items()
     ]
     yield from _table(["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows)
@@ -231,7 +231,7 @@ def write(found: Comparison, docs: Path) -> None:
     text = page.read_text(encoding="utf-8")
     before, rest = text.split(BEGIN)
     after = rest.split(END)[1]
-    page.write_text(f"{before}{BEGIN}\n\n{tables(found)}\n\n{END}{after}", encoding="utf-8")
+    page.write_text(f"{before}{BEGIN}\n\n{render_tables(found)}\n\n{END}{after}", encoding="utf-8")
     (docs / "images" / "performance.svg").write_text(picture(found), encoding="utf-8")
 
 

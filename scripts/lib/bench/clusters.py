@@ -24,7 +24,7 @@ from raftctl.cluster.ports import free_ports
 from raftctl.commands.bench.measurements import Workbench, kill_leader
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.cluster_files import ClusterDirectory
-from scripts._bench.processes import cpu_ms, memory_mib
+from scripts.lib.bench.processes import cpu_ms, memory_mib
 
 RAFTCTL = str(Path(sys.executable).parent / "raftctl")
 KILLS = 50
@@ -113,7 +113,7 @@ def growth() -> None:
     """Memory and log of a node after 200,000 entries."""
     with tempfile.TemporaryDirectory() as scratch:
         listen = f"127.0.0.1:{free_ports(1)[0]}"
-        child = (sys.executable, "-m", "scripts._bench.growth", f"{scratch}/data", listen, str(ENTRIES))
+        child = (sys.executable, "-m", "scripts.lib.bench.growth", f"{scratch}/data", listen, str(ENTRIES))
         ran = subprocess.run(child, capture_output=True, text=True, check=False)
     if ran.returncode:
         sys.exit(f"growth: exit {ran.returncode}\n{ran.stderr}")

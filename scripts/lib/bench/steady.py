@@ -7,8 +7,8 @@ import json
 import time
 
 from raftctl import AsyncClient, Submission
-from scripts._bench.clusters import cluster, figure, raftctl
-from scripts._bench.processes import memory_mib
+from scripts.lib.bench.clusters import cluster, figure, raftctl
+from scripts.lib.bench.processes import memory_mib
 
 TASKS_A_SECOND = 15
 

@@ -1,4 +1,4 @@
-"""Many simulated workers in one process: ``python -m scripts._bench.workers JOIN_FILE FIRST COUNT SLOTS TASK_S``.
+"""Many simulated workers in one process: ``python -m scripts.lib.bench.workers JOIN_FILE FIRST COUNT SLOTS TASK_S``.
 
 Each has a certificate, a connection and the Attach loop of a real worker. But its slots start no processes: a task
 only takes TASK_S seconds. All of them share one search for the leader.

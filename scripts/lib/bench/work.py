@@ -12,13 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from scripts._bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem
+from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem
 
 MB = 1_000_000
 CORES = min(WORKERS, os.cpu_count() or 1)
 """How many cores the workers of a system can keep busy."""
 FIRST_MS, LONGEST_MS = 4.0, 256.0
-"""The lengths of calls at which `half_busy_ms` begins, and at which it gives up."""
+"""The lengths of calls at which `find_min_granularity_ms` begins, and at which it gives up."""
 
 
 def new_array(size_bytes: int) -> Any:
@@ -105,7 +105,7 @@ def busy_share(call_all: Callable[..., list[Any]], ideal_s: float, length_ms: fl
     return count * length_ms / CORES / timed_ms(lambda: len(call_all(spin, [length_ms] * count)), count)
 
 
-def half_busy_ms(share_at: Callable[[float], float]) -> float:
+def find_min_granularity_ms(share_at: Callable[[float], float]) -> float:
     """Return the length of calls at which `share_at` is a half.
 
     This is the "minimum effective task granularity" of Slaughter et al., *Task Bench*. Double or halve the length until

@@ -2,7 +2,7 @@
 # if it is missing or pyproject.toml has changed. Works with bash 3.2, which macOS has.
 
 set -eu
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$root"
 
 say() { printf '%s\n' "$*" >&2; }

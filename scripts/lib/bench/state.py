@@ -17,7 +17,7 @@ from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
 from raftd.scheduler.state.resources import new_needs
-from scripts._bench.clusters import figure
+from scripts.lib.bench.clusters import figure
 from tests.scheduler.world import GENESIS, START_MS, registration, submission
 
 PENDING = (10, 1_000, 100_000)
