@@ -355,7 +355,7 @@ def through_sdk(record: Any) -> Any:
 
 def through_json(record: Any) -> str:
     value = through_sdk(record)
-    return json.dumps(data.job(value) if isinstance(record, Job) else data.task(value))
+    return json.dumps(data.dump_job(value) if isinstance(record, Job) else data.dump_task(value))
 
 
 STEPS: dict[str, Callable[[Any], object]] = {

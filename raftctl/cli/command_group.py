@@ -8,7 +8,7 @@
     async def info(asked: Invocation, client: AsyncClient, job_id: str) -> None:
         '''Show how far a job is.'''
         job = await client.job(job_id)
-        output.emit(asked, views.data.job(job), [job.job_id], lambda: views.tasks.job(job))
+        output.emit(asked, views.data.dump_job(job), [job.job_id], lambda: views.tasks.render_job(job))
 
 ``options`` has the global options, and ``client`` is a client of the cluster that they choose. A command that sends no
 request leaves ``client`` out. Typer turns all other parameters into arguments and options, and the docstring into the

@@ -253,10 +253,10 @@ def live_line(options: GlobalOptions) -> Iterator[Callable[[RenderableType], Non
 
 def console(*, stderr: bool = False) -> Console:
     """Return the rich console for stdout (or stderr). Its width is that of the terminal, or COLUMNS, or unlimited."""
-    from raftctl.views.style import Screen
+    from raftctl.views.style import SafeConsole
 
     stream = sys.stderr if stderr else sys.stdout
-    return Screen(file=stream, width=None if stream.isatty() else _width_of_pipe())
+    return SafeConsole(file=stream, width=None if stream.isatty() else _width_of_pipe())
 
 
 def width_for_lines() -> int:

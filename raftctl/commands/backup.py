@@ -15,7 +15,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import SILENCE_S
 from raftctl.errors import UsageError
-from raftctl.views.data import record
+from raftctl.views.data import dump_fields
 from raftd.backup.archive import Checked
 
 app = CommandGroup()
@@ -73,7 +73,7 @@ async def backup(
         )
     value = {
         "file": str(file),
-        **record(
+        **dump_fields(
             found,
             about="",
             one_machine="",
@@ -81,7 +81,7 @@ async def backup(
             blob_count="blobs",
             missing_count="missing_blobs",
         ),
-        **record(found.about, epoch=""),
+        **dump_fields(found.about, epoch=""),
     }
     output.emit(options, value, [str(file)], lambda: _text(file, found))
 

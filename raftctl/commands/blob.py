@@ -217,15 +217,17 @@ def _print_file(path: Path) -> None:
 
 def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
 
-    output.emit(options, views.data.record(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest)
+    output.emit(
+        options, views.data.dump_fields(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest
+    )
 
 
 def _print_stats(options: GlobalOptions, found: list[BlobStat], *, one: bool = False) -> None:
 
-    rows = [views.data.blob(blob) for blob in found]
+    rows = [views.data.dump_blob(blob) for blob in found]
     output.emit(
         options,
         rows[0] if one else rows,
         [blob.blob.digest for blob in found],
-        lambda: views.tasks.blobs(found),
+        lambda: views.tasks.render_blobs(found),
     )

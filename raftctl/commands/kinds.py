@@ -56,7 +56,7 @@ async def kinds(
 
 
 def _table(values: Iterable[dict[str, Any]]) -> Any:
-    table = views.style.table("Task kinds", "KIND", "NODES", "DESCRIPTION")
+    table = views.style.make_table("Task kinds", "KIND", "NODES", "DESCRIPTION")
     for value in values:
         nodes = "?" if value["nodes"] is None else " ".join(value["nodes"]) or "none"
         table.add_row(value["kind"], nodes, value["description"].partition("\n")[0])

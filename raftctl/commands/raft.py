@@ -14,7 +14,7 @@ from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, named
-from raftctl.commands.status.event_lines import print_events, say_what_is_missing
+from raftctl.commands.status.event_lines import print_events, warn_about_gaps
 from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -36,9 +36,12 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status -o wide
     """
     infos, silent = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
-    value, wide = views.data.raft(infos, silent, client.cluster), options.format is OutputFormat.WIDE
+    value, wide = views.data.dump_raft(infos, silent, client.cluster), options.format is OutputFormat.WIDE
     output.emit(
-        options, value, sorted(infos), lambda: views.raft.page(infos, silent, client.cluster, wide=wide)
+        options,
+        value,
+        sorted(infos),
+        lambda: views.raft.render_status(infos, silent, client.cluster, wide=wide),
     )
 
 
@@ -68,17 +71,17 @@ async def timeline(
     async with aclosing(updates):
         first = await anext(updates)
         shown = first.events[-lines:]
-        say_what_is_missing(options, first, shown)
+        warn_about_gaps(options, first, shown)
         if not follow:
-            value = [views.data.raft_event(event) for event in shown]
+            value = [views.data.dump_raft_event(event) for event in shown]
             output.emit(
-                options, value, [one.message for one in shown], lambda: views.raft_events.lines(shown)
+                options, value, [one.message for one in shown], lambda: views.raft_events.render_events(shown)
             )
             return
         print_events(options, shown)
         async with stop_when_stdout_closes():
             async for update in updates:
-                say_what_is_missing(options, update, ())
+                warn_about_gaps(options, update, ())
                 print_events(options, update.events)
 
 
@@ -112,8 +115,8 @@ async def log(
     logs = await asyncio.gather(
         *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
     )
-    value = {"logs": [views.data.plain(one) for one in logs], "silent": sorted(silent)}
-    output.emit(options, value, names, lambda: views.raft_log.page(logs, silent, lines))
+    value = {"logs": [views.data.dump(one) for one in logs], "silent": sorted(silent)}
+    output.emit(options, value, names, lambda: views.raft_log.render_logs(logs, silent, lines))
 
 
 @app.command()
@@ -127,8 +130,11 @@ async def members(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft members -o json
     """
     found = await client.admin.members()
-    value, names = views.data.membership(found, client.cluster), [member.name for member in found.members]
-    output.emit(options, value, names, lambda: views.raft.members(found, client.cluster))
+    value, names = (
+        views.data.dump_membership(found, client.cluster),
+        [member.name for member in found.members],
+    )
+    output.emit(options, value, names, lambda: views.raft.render_members(found, client.cluster))
 
 
 @app.command("transfer-leader")
@@ -179,8 +185,8 @@ async def snapshot(
     """
     name = await _node_with_log(client, LEADER if node is None else node)
     taken = await client.admin.take_snapshot(name, timeout_s=options.timeout_s(SNAPSHOT_TIMEOUT_S))
-    value = views.data.snapshot(taken, client.cluster)
-    output.emit(options, value, [taken.node], lambda: views.raft.snapshot(taken))
+    value = views.data.dump_snapshot(taken, client.cluster)
+    output.emit(options, value, [taken.node], lambda: views.raft.format_snapshot(taken))
 
 
 async def _node_with_log(client: AsyncClient, word: str) -> str:

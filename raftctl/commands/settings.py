@@ -39,7 +39,7 @@ async def settings(
     found = await client.admin.set_settings(wanted) if wanted else await client.admin.settings()
     output.emit(
         options,
-        [views.data.setting(one) for one in found],
+        [views.data.dump_setting(one) for one in found],
         [one.name for one in found],
         lambda: _table(found),
     )
@@ -64,7 +64,7 @@ def _change(text: str) -> tuple[str, int]:
 
 
 def _table(found: Iterable[Setting]) -> Any:
-    table = views.style.table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
+    table = views.style.make_table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
     for one in found:
         shown = [_words(one.name, value) for value in (one.value, one.default_value, one.least, one.most)]
         table.add_row(one.name, *shown, style="bold" if one.value != one.default_value else "")

@@ -19,7 +19,7 @@ TOGETHER_MS = 1_000
 PAUSE_MS = 60_000
 """What happened longer than this before an election is not its cause, and what happens later is not its result."""
 
-STEPS_KEPT = 100
+MAX_STEPS = 100
 """Without a majority, an election can go on for days. If it has more steps, those in the middle are left out."""
 
 RULES: dict[str, tuple[str, str, str]] = {
@@ -181,7 +181,7 @@ class Election:
     steps: tuple[Step, ...]
 
 
-def elections(events: Iterable[RaftEvent]) -> list[Election]:
+def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
     """Return all elections, oldest first. The last one may still go on.
 
     Args:
@@ -259,8 +259,8 @@ def _steps(events: Iterable[RaftEvent]) -> tuple[Step, ...]:
         else:
             groups.append([event])
             latest[_subject(event)] = groups[-1]
-    if len(groups) > STEPS_KEPT:
-        groups[STEPS_KEPT // 2 : -STEPS_KEPT // 2] = []
+    if len(groups) > MAX_STEPS:
+        groups[MAX_STEPS // 2 : -MAX_STEPS // 2] = []
     return tuple(map(_step, groups))
 
 

@@ -25,28 +25,28 @@ from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.placeholders import format_values
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
-from raftctl.dashboard.elections import Election, elections
+from raftctl.dashboard.elections import Election, find_elections
 from raftctl.dashboard.logs import LogEnd, read_logs
-from raftctl.dashboard.state import cluster_state
+from raftctl.dashboard.state import dump_state
 
 POLL_S = 0.7
-COLLECT_S = 0.2
+BATCH_DELAY_S = 0.2
 """Changes of attempts are collected for this long, and then sent together."""
 RETRY_S = 0.5
-ALIVE_S = 20.0
+KEEPALIVE_S = 20.0
 """A page gets a message at least this often. Proxies end a connection that is silent for a minute."""
 RAFT_EVENTS_KEPT = 10_000
 ELECTIONS_SHOWN = 10
 TITLES_KEPT = 1_000
-ATTEMPTS_KEPT = 100_000
+MAX_ATTEMPTS = 100_000
 """If there are more attempts than this, and twice as many as at first, the history is read again.
 
 Otherwise a feed would keep the attempts of all tasks that the cluster has deleted.
 """
 FAILED_TASKS_KEPT = 1_000
 WAITING_TASKS_SHOWN = 20
-JOBS_SHOWN = 20
-MESSAGES_WAITING = 500
+MAX_JOBS = 20
+MAX_BACKLOG = 500
 """If a page has not read this many messages, it gets everything again instead of them."""
 
 Data = dict[str, Any]
@@ -97,13 +97,13 @@ class Feed:
         if not self._pages:
             self._start()
         self._send_rows()  # to the other pages: the first message of this page contains them
-        page: asyncio.Queue[bytes] = asyncio.Queue(MESSAGES_WAITING)
+        page: asyncio.Queue[bytes] = asyncio.Queue(MAX_BACKLOG)
         page.put_nowait(self._everything())
         self._pages.add(page)
         try:
             while True:
                 try:
-                    async with asyncio.timeout(ALIVE_S):
+                    async with asyncio.timeout(KEEPALIVE_S):
                         line = await page.get()
                 except TimeoutError:
                     line = _line({"type": "alive"})
@@ -173,7 +173,7 @@ class Feed:
                         self._note_task(change.task)
                     elif not change.change.startswith("job"):
                         self._poll_soon.set()  # a node has another state, or another node leads
-                if len(self._attempts) > max(ATTEMPTS_KEPT, 2 * len(history)):
+                if len(self._attempts) > max(MAX_ATTEMPTS, 2 * len(history)):
                     return
 
     async def _follow_raft(self) -> None:
@@ -186,7 +186,7 @@ class Feed:
                     self._raft |= new
                     for key in list(self._raft)[:-RAFT_EVENTS_KEPT]:
                         del self._raft[key]
-                    self._elections = elections(self._sorted_raft())[-ELECTIONS_SHOWN:]
+                    self._elections = find_elections(self._sorted_raft())[-ELECTIONS_SHOWN:]
                     self._send({"type": "raft", "events": list(new.values()), "elections": self._elections})
                     self._poll_soon.set()
 
@@ -208,12 +208,12 @@ class Feed:
         me = await self._client.whoami()
         while True:
             status = await self.reads.status(recent_count=WAITING_TASKS_SHOWN)
-            jobs = await self.reads.newest_jobs(JOBS_SHOWN)
-            if len(jobs) == JOBS_SHOWN:  # a long job must not vanish because many short ones came after it
-                unfinished = await self.reads.newest_jobs(JOBS_SHOWN, unfinished=True)
+            jobs = await self.reads.newest_jobs(MAX_JOBS)
+            if len(jobs) == MAX_JOBS:  # a long job must not vanish because many short ones came after it
+                unfinished = await self.reads.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._report("state")
-            state = cluster_state(status, jobs, self.reads.absent(), me)
+            state = dump_state(status, jobs, self.reads.absent(), me)
             if state != self._state:
                 self._state = state
                 self._send({"type": "state", "state": state})
@@ -221,7 +221,7 @@ class Feed:
             try:
                 async with asyncio.timeout(POLL_S):
                     await self._poll_soon.wait()
-                await asyncio.sleep(COLLECT_S)  # several changes often come together
+                await asyncio.sleep(BATCH_DELAY_S)  # several changes often come together
             except TimeoutError:
                 continue
 
@@ -232,7 +232,7 @@ class Feed:
         self._note_texts(task)
         rows = self._attempts.update(task)
         if rows and not self._changed_rows:
-            asyncio.get_running_loop().call_later(COLLECT_S, self._send_rows)
+            asyncio.get_running_loop().call_later(BATCH_DELAY_S, self._send_rows)
         self._changed_rows |= {row[:2]: row for row in rows}
 
     def _note_texts(self, task: Task) -> None:

@@ -27,8 +27,8 @@ from raftctl.client.models import Accepted, Affected, TaskState
 from raftctl.dashboard.access import Access
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
-from raftctl.dashboard.standalone import PAGE
-from raftctl.dashboard.state import job_row
+from raftctl.dashboard.standalone import STATIC_DIR
+from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, Filter, TaskLists, read_filter
 from raftctl.views import data, resources
 from raftd.base.bounded_read import decode
@@ -64,14 +64,14 @@ class Dashboard:
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
         self._lists = TaskLists(client, self.feed.reads)
 
-    def app(self, port: int, token: str, url: str = "") -> Access:
+    def create_app(self, port: int, token: str, url: str = "") -> Access:
         """Return the application for a server. `Access` explains the arguments."""
         # Without a base, an address that lacks its last slash would look for the files one level higher.
         base = f'<base href="{urlsplit(url).path}/">'
-        index = (PAGE / "index.html").read_text("utf-8").replace("<title>", f"{base}<title>")
+        index = (STATIC_DIR / "index.html").read_text("utf-8").replace("<title>", f"{base}<title>")
         routes = [
             Route("/", lambda _: HTMLResponse(index)),
-            Mount("/page", StaticFiles(directory=PAGE)),
+            Mount("/page", StaticFiles(directory=STATIC_DIR)),
             Route("/messages", self._messages),
             Route("/tasks", partial(_search, self._lists.rows)),
             Route("/failures", partial(_search, self._lists.failures)),
@@ -99,16 +99,16 @@ class Dashboard:
         words = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
         return JSONResponse(
             {
-                **data.task(task),
+                **data.dump_task(task),
                 "waits": waits and waits.summary,
                 "command": shlex.join(words),
-                "resources": task.needs and resources.needs(task.needs),
+                "resources": task.needs and resources.format_requests(task.needs),
             }
         )
 
     async def _job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
-        return JSONResponse(job_row(job))
+        return JSONResponse(dump_job_row(job))
 
     async def _output(self, request: Request) -> Response:
         """Return what a task has written, and continue until it ends."""
@@ -138,7 +138,7 @@ class Dashboard:
         return Response(result, media_type="application/octet-stream")
 
     async def _node(self, request: Request) -> Response:
-        return JSONResponse(data.plain(await self._client.admin.node_info(request.path_params["name"])))
+        return JSONResponse(data.dump(await self._client.admin.node_info(request.path_params["name"])))
 
     async def _affect(self, change: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
         """Cancel, pause or resume the tasks and jobs in the body, a list of ids."""
@@ -219,7 +219,7 @@ async def _refused(_: Request, error: Exception) -> Response:
     )
 
 
-def recording_app(page: str, port: int, token: str) -> Access:
+def create_replay_app(page: str, port: int, token: str) -> Access:
     """Return the application for a server that has only one page, which contains a recording.
 
     The token is in the path: a browser sends no header of ours when it opens a page.

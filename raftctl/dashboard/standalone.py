@@ -16,8 +16,8 @@ from pathlib import Path
 
 from raftctl.dashboard.recording import COMPRESSION
 
-PAGE = Path(__file__).parent / "page"
-SOURCES = {"connection.js": "recording.js"}
+STATIC_DIR = Path(__file__).parent / "page"
+MODULE_OVERRIDES = {"connection.js": "recording.js"}
 """The messages come from the recording, and not from a server."""
 
 _IMPORT = re.compile(r"^import \{\s*(\w+(?:,\s+\w+)*),?\s*\} from '\./([\w-]+\.js)'$", re.MULTILINE)
@@ -25,10 +25,10 @@ _EXPORT = re.compile(r"^export (?=(?:async )?(?:function\*?|class|const) (\w+))"
 _OTHER = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
 
 
-def recorded_page(messages: Iterable[bytes]) -> str:
+def build_replay_html(messages: Iterable[bytes]) -> str:
     """Return a page that plays these messages."""
-    style = (PAGE / "style.css").read_text(encoding="utf-8")
-    script = joined_modules("main.js")
+    style = (STATIC_DIR / "style.css").read_text(encoding="utf-8")
+    script = bundle_modules("main.js")
     policy = (
         f"default-src 'none'; script-src '{_digest(script)}'; style-src '{_digest(style)}'; img-src blob: data:; "
         "base-uri 'none'; form-action 'none'"
@@ -38,7 +38,7 @@ def recorded_page(messages: Iterable[bytes]) -> str:
     with gzip.GzipFile(fileobj=compressed, mode="wb", compresslevel=COMPRESSION) as file:
         file.writelines(messages)
     recording = b64encode(compressed.getvalue()).decode()
-    page = (PAGE / "index.html").read_text(encoding="utf-8")
+    page = (STATIC_DIR / "index.html").read_text(encoding="utf-8")
     for before, after in (
         (
             '<meta charset="utf-8">',
@@ -58,7 +58,7 @@ def _digest(text: str) -> str:
     return f"sha256-{b64encode(sha256(text.encode()).digest()).decode()}"
 
 
-def joined_modules(name: str) -> str:
+def bundle_modules(name: str) -> str:
     """Return one script that does what a module of the page does, with all modules that it imports.
 
     Modules cannot import each other without a server. So each becomes a function that returns what the module exports.
@@ -68,7 +68,7 @@ def joined_modules(name: str) -> str:
 
     def add(name: str) -> None:
         seen.add(name)
-        code = (PAGE / SOURCES.get(name, name)).read_text(encoding="utf-8")
+        code = (STATIC_DIR / MODULE_OVERRIDES.get(name, name)).read_text(encoding="utf-8")
         for imported in _IMPORT.finditer(code):
             if imported[2] not in seen:
                 add(imported[2])

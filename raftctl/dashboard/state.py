@@ -12,7 +12,7 @@ from raftctl.views import resources
 Data = dict[str, Any]
 
 
-def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], me: WhoAmI) -> Data:
+def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], me: WhoAmI) -> Data:
     """Return the state of the cluster.
 
     Args:
@@ -34,7 +34,7 @@ def cluster_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str]
         "cancelled": status.cancelled,
         "free": _free(status, [row for row in status.nodes if _takes_tasks(row, absent)]),
         "nodes": [_node(status, row, absent) for row in status.nodes if not row.is_removed],
-        "jobs": [job_row(job) for job in jobs],
+        "jobs": [dump_job_row(job) for job in jobs],
         "waiting": [{"task": number_of(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
@@ -45,7 +45,7 @@ def _takes_tasks(row: NodeRow, absent: Mapping[str, str]) -> bool:
 
 def _free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
     """Return the free memory and GPUs of these nodes as names and texts, if tasks ask for them."""
-    memory, gpus = resources.free(rows)
+    memory, gpus = resources.format_free(rows)
     return [("memory", memory)] * status.needs_memory + [("GPUs", gpus)] * status.needs_gpus
 
 
@@ -61,7 +61,7 @@ def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
     }
 
 
-def job_row(job: Job) -> Data:
+def dump_job_row(job: Job) -> Data:
     """Return a job, as the list of jobs shows it."""
     return {
         "id": number_of(job.job_id),

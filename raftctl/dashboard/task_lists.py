@@ -87,7 +87,7 @@ class TaskLists:
             "title": task.title,
             "label": format_values(task.values),
             "state": task.state,
-            "reason": failure_groups.brief(task.reason or (last.reason if last else "")),
+            "reason": failure_groups.shorten_reason(task.reason or (last.reason if last else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
             "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
             "retried": task.replaced_by,
@@ -101,7 +101,9 @@ class TaskLists:
     async def failures(self, wanted: Filter) -> Data:
         """Return the latest failed tasks grouped by reason, newest first, and whether there may be earlier ones."""
         failed = [task async for task in self._find(wanted, [TaskState.FAILED], FAILURES_GROUPED)]
-        found = sorted(failure_groups.group(failed), key=lambda one: -number_of(one.tasks[0].task_id))
+        found = sorted(
+            failure_groups.group_failures(failed), key=lambda one: -number_of(one.tasks[0].task_id)
+        )
         groups = [{"reason": one.reason, "example": one.example, "count": len(one.tasks)} for one in found]
         return {"groups": groups, "more": len(failed) == FAILURES_GROUPED}
 

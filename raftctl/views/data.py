@@ -33,8 +33,8 @@ from raftctl.client.models import (
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import leading
-from raftctl.views.failure_groups import Failures
-from raftctl.views.occupancy import places
+from raftctl.views.failure_groups import FailureGroup
+from raftctl.views.occupancy import classify_nodes
 
 Data = dict[str, Any]
 
@@ -45,22 +45,22 @@ _AS_IT_IS = (str, int, bool, float, type(None))
 
 
 @singledispatch
-def plain(value: Any) -> Any:
+def dump(value: Any) -> Any:
     """Convert a value to types that JSON has, such as lists, strings and numbers."""
     match value:
         case Enum() | FencingToken():
             return str(value)
         case tuple():
-            return [plain(item) for item in value]
+            return [dump(item) for item in value]
         case Mapping():
-            return {key: plain(item) for key, item in value.items()}
+            return {key: dump(item) for key, item in value.items()}
         case str() | int() | float():
             return value
         case _:
-            return record(value)
+            return dump_fields(value)
 
 
-def record(value: Any, **keys: str) -> Data:
+def dump_fields(value: Any, **keys: str) -> Data:
     """Return the fields of a record by name. A date such as ``ended_at_ms`` becomes ``ended_at``, in ISO 8601.
 
     Args:
@@ -73,7 +73,7 @@ def record(value: Any, **keys: str) -> Data:
             if is_moment:
                 found[key] = iso(item)
             else:
-                found[key] = item if type(item) in _AS_IT_IS else plain(item)
+                found[key] = item if type(item) in _AS_IT_IS else dump(item)
     return found
 
 
@@ -90,11 +90,11 @@ def _fields(kind: type[Any]) -> list[tuple[str, str, bool]]:
 # --- tasks and jobs --------------------------------------------------------------------------------------------------
 
 
-@plain.register
-def task(found: Task) -> Data:
+@dump.register
+def dump_task(found: Task) -> Data:
     """Return a task with its attempts."""
     return {
-        **record(found, waiting_for="after", read="", surroundings_digest=""),
+        **dump_fields(found, waiting_for="after", read="", surroundings_digest=""),
         "name": found.name or None,
         "values": {value.name or "{}": value.text for value in found.values} or None,
         "stdout": found.stdout or None,
@@ -109,31 +109,33 @@ def task(found: Task) -> Data:
     }
 
 
-COLUMNS = (
+CSV_COLUMNS = (
     "task_id", "job_id", "array_index", "name", "owner", "state", "exit_status", "reason", "node", "submitted_at",
     "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args",
 )  # fmt: skip
 """The columns of ``-o csv``, before those of the values. Facts about an attempt are those of the last one."""
 
 
-def row(found: Task) -> Data:
+def dump_csv_row(found: Task) -> Data:
     """Return the `COLUMNS` of a task, and its values. A value with the name of such a column is in braces."""
     last = found.last_attempt
-    facts = {} if last is None else record(last) | (record(last.usage) if last.usage else {})
+    facts = {} if last is None else dump_fields(last) | (dump_fields(last.usage) if last.usage else {})
     if last is not None and last.started_at_ms is not None and last.ended_at_ms is not None:
         facts["run_time_ms"] = last.ended_at_ms - last.started_at_ms
-    facts |= task(found) | {"args": shlex.join(found.args)}
-    values = {f"{{{one.name}}}" if one.name in ("", *COLUMNS) else one.name: one.text for one in found.values}
-    return {name: facts.get(name) for name in COLUMNS} | values
+    facts |= dump_task(found) | {"args": shlex.join(found.args)}
+    values = {
+        f"{{{one.name}}}" if one.name in ("", *CSV_COLUMNS) else one.name: one.text for one in found.values
+    }
+    return {name: facts.get(name) for name in CSV_COLUMNS} | values
 
 
-@plain.register
-def result(found: TaskResult | None) -> Data | None:
+@dump.register
+def dump_result(found: TaskResult | None) -> Data | None:
     """Return a result as the name of its blob or by value: ``text`` if the bytes are UTF-8, else ``base64``."""
     if found is None:
         return None
     if found.blob is not None:
-        return record(found.blob, mode="", modified_ns="")
+        return dump_fields(found.blob, mode="", modified_ns="")
     inline = found.inline or b""
     try:
         return {"text": inline.decode("utf-8"), "size_bytes": len(inline)}
@@ -141,19 +143,19 @@ def result(found: TaskResult | None) -> Data | None:
         return {"base64": base64.b64encode(inline).decode("ascii"), "size_bytes": len(inline)}
 
 
-def blob(found: BlobStat) -> Data:
+def dump_blob(found: BlobStat) -> Data:
     """Return a blob with its names and the nodes that have it."""
     return {
-        **record(found.blob, mode="", modified_ns=""),
-        **record(found, blob="", local=""),
+        **dump_fields(found.blob, mode="", modified_ns=""),
+        **dump_fields(found, blob="", local=""),
         "lost": not found.holders,
     }
 
 
-def job(found: Job) -> Data:
+def dump_job(found: Job) -> Data:
     """Return a job with the number of its tasks in each state."""
     return {
-        **record(found, first_task_id="", args="", evicted_count="", read=""),
+        **dump_fields(found, first_task_id="", args="", evicted_count="", read=""),
         "name": found.name or None,
         "kind": found.kind or None,
         "max_failures": found.max_failures or None,
@@ -162,7 +164,7 @@ def job(found: Job) -> Data:
     }
 
 
-def failures(found: Failures) -> Data:
+def dump_failures(found: FailureGroup) -> Data:
     """Return a group of failed tasks with the same reason."""
     return {
         "reason": found.reason or None,
@@ -172,22 +174,22 @@ def failures(found: Failures) -> Data:
     }
 
 
-def accepted(found: Accepted) -> Data:
+def dump_accepted(found: Accepted) -> Data:
     """Return the id of the submitted task, or the id of the submitted job and the ids of its tasks."""
     unused = {"task_id": ""} if found.job_id else {"job_id": "", "task_ids": ""}
-    return record(found, **unused, revived="", note="")
+    return dump_fields(found, **unused, revived="", note="")
 
 
-def affected(found: Affected, count: str) -> Data:
+def dump_affected(found: Affected, count: str) -> Data:
     """Return what a command did to a task or job. `count` is the key for the number of affected tasks."""
     return {
-        **record(found, count=count, error=""),
+        **dump_fields(found, count=count, error=""),
         "state": None if found.state is TaskState.UNKNOWN else str(found.state),
         "error": None if found.error is None else str(found.error),
     }
 
 
-def change(found: Change) -> Data:
+def dump_change(found: Change) -> Data:
     """Return a change of the cluster's state, with a few fields of its task."""
     last = found.task.last_attempt if found.task is not None else None
     return {
@@ -205,21 +207,21 @@ def change(found: Change) -> Data:
     }
 
 
-def raft_event(found: RaftEvent) -> Data:
+def dump_raft_event(found: RaftEvent) -> Data:
     """Return a Raft event with the keys of a change. It has no index, because it is not in the log."""
     return {
         "index": None,
-        **record(found, event="change", index="entry", at_ms=""),
+        **dump_fields(found, event="change", index="entry", at_ms=""),
         "at": iso(found.at_ms),
     }
 
 
-def explanation(found: Explanation) -> Data:
+def dump_explanation(found: Explanation) -> Data:
     """Return the explanation of a task's state."""
     return {
         "task_id": found.task.task_id,
         "state": str(found.task.state),
-        **record(found, task="", ahead_count="ahead", read=""),
+        **dump_fields(found, task="", ahead_count="ahead", read=""),
         "stale": found.read.stale,
     }
 
@@ -227,19 +229,19 @@ def explanation(found: Explanation) -> Data:
 # --- nodes and the cluster -------------------------------------------------------------------------------------------
 
 
-def status(view: ClusterView, cluster: str) -> Data:
+def dump_status(view: ClusterView, cluster: str) -> Data:
     """Return the whole state of the cluster."""
 
-    found, nodes = view.status, places(view)
+    found, nodes = view.status, classify_nodes(view)
     away = {row.node.name for row in nodes.away}
     return {
         "cluster": cluster or found.cluster_id,
-        **record(found, read=""),
+        **dump_fields(found, read=""),
         "applied_index": found.read.applied_index,
         "answered_by": found.read.answered_by,
         "stale": view.stale,
-        "executing": [{**record(row), "away": row.node in away} for row in found.executing],
-        "free_nodes": [record(row) for row in nodes.free],
+        "executing": [{**dump_fields(row), "away": row.node in away} for row in found.executing],
+        "free_nodes": [dump_fields(row) for row in nodes.free],
         "away": [
             {
                 "node": row.node.name,
@@ -250,54 +252,54 @@ def status(view: ClusterView, cluster: str) -> Data:
             for row in nodes.away
         ],
         "cuts": [{"from": sender, "to": receiver} for sender, receiver in view.cuts],
-        "nodes": [node(row, answers=row.name in view.infos) for row in found.nodes],
+        "nodes": [dump_node(row, answers=row.name in view.infos) for row in found.nodes],
     }
 
 
-def node(row: NodeRow, *, answers: bool) -> Data:
+def dump_node(row: NodeRow, *, answers: bool) -> Data:
     """Return the cluster's record of a node; `answers` is whether the node answered this client."""
-    return {**record(row, name="id"), "answers": answers}
+    return {**dump_fields(row, name="id"), "answers": answers}
 
 
-@plain.register
-def node_info(found: NodeInfo) -> Data:
+@dump.register
+def dump_node_info(found: NodeInfo) -> Data:
     """Return what a node says about itself."""
-    return {**record(found, name="id", role="raft_role"), "late_ms": round(found.late_ms, 1)}
+    return {**dump_fields(found, name="id", role="raft_role"), "late_ms": round(found.late_ms, 1)}
 
 
-@plain.register
+@dump.register
 def _named(found: PeerProgress | Member) -> Data:
-    return record(found, name="id")
+    return dump_fields(found, name="id")
 
 
-def raft(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str) -> Data:
+def dump_raft(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str) -> Data:
     """Return the state of Raft on every node, and the names of those that did not answer."""
     leader = leading(infos.values())
     return {
         "cluster": cluster,
         "leader": leader.name if leader is not None else None,
         "term": max((info.term for info in infos.values()), default=0),
-        "nodes": [node_info(infos[name]) for name in sorted(infos)],
+        "nodes": [dump_node_info(infos[name]) for name in sorted(infos)],
         "silent": sorted(silent),
     }
 
 
-def membership(found: Membership, cluster: str) -> Data:
+def dump_membership(found: Membership, cluster: str) -> Data:
     """Return the members of the cluster. If another node than the leader answered, `stale` is true."""
     return {
         "cluster": cluster,
         "leader": found.answered_by if found.leads else None,
         "stale": not found.leads,
-        **record(found, leads=""),
-        "members": [{**record(member, name="id"), "role": member.role} for member in found.members],
+        **dump_fields(found, leads=""),
+        "members": [{**dump_fields(member, name="id"), "role": member.role} for member in found.members],
     }
 
 
-def setting(found: Setting) -> Data:
+def dump_setting(found: Setting) -> Data:
     """Return a setting of the cluster with its value, its default and its limits."""
-    return record(found, default_value="default")
+    return dump_fields(found, default_value="default")
 
 
-def snapshot(found: SnapshotTaken, cluster: str) -> Data:
+def dump_snapshot(found: SnapshotTaken, cluster: str) -> Data:
     """Return which entries a new snapshot covers, and where the log begins now."""
-    return {"cluster": cluster, **record(found)}
+    return {"cluster": cluster, **dump_fields(found)}

@@ -20,7 +20,7 @@ _DATA = (
 )
 
 
-class Failures(Record):
+class FailureGroup(Record):
     """Tasks that have failed for the same reason.
 
     Attributes:
@@ -34,11 +34,11 @@ class Failures(Record):
     @property
     def example(self) -> str:
         """The reason of the first task, in `brief`. It begins with ``e.g.`` if the others differ from it."""
-        first = brief(self.tasks[0].reason)
+        first = shorten_reason(self.tasks[0].reason)
         return first if first == self.reason else f"e.g. {first}"
 
 
-def brief(reason: str) -> str:
+def shorten_reason(reason: str) -> str:
     """Return what a list shows of a reason: its first line, which names the exception.
 
     ``exit status 1`` is left out if more is known, because most programs end with it after any error.
@@ -46,24 +46,24 @@ def brief(reason: str) -> str:
     return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
 
 
-def more_memory(tasks: Iterable[Task]) -> str:
+def suggest_mem_flag(tasks: Iterable[Task]) -> str:
     """Return `` --mem 160M`` with the largest size that the reasons of these tasks advise; empty if none does."""
     advice = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
     sizes = [size for task in tasks for size in re.findall(advice, task.reason)]
     return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
 
 
-def group(tasks: Iterable[Task]) -> list[Failures]:
+def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:
     """Group tasks whose reasons are alike. The largest group comes first."""
     words: dict[tuple[str, ...], list[str]] = {}
     members: dict[tuple[str, ...], list[Task]] = {}
     for task in tasks:
-        found = re.split(_DATA, brief(task.reason))  # the words that may differ have odd positions
+        found = re.split(_DATA, shorten_reason(task.reason))  # the words that may differ have odd positions
         shape = tuple(found[::2])
         members.setdefault(shape, []).append(task)
         common = words.setdefault(shape, found)
         for position in range(1, len(found), 2):
             if found[position] != common[position]:
                 common[position] = "…"
-    groups = [Failures("".join(words[shape]), tuple(found)) for shape, found in members.items()]
+    groups = [FailureGroup("".join(words[shape]), tuple(found)) for shape, found in members.items()]
     return sorted(groups, key=lambda one: -len(one.tasks))

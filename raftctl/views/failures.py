@@ -10,7 +10,7 @@ from rich.text import Text
 from raftctl.base.text import printable
 from raftctl.client.models import Task
 from raftctl.client.placeholders import format_values
-from raftctl.views.failure_groups import Failures, brief
+from raftctl.views.failure_groups import FailureGroup, shorten_reason
 
 MAX_GROUPS = 10
 """How many groups are shown at most."""
@@ -18,7 +18,7 @@ _NAMED = 3
 """How many tasks of a group are named."""
 
 
-def rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iterator[Text]:
+def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iterator[Text]:
     """Yield the column names, and each failed task as one line of at most `width` columns: what it was, and why."""
     ids = max(len("ID"), *(len(task.task_id) for task in tasks))
     nodes = max(len("NODE"), *(cell_len(_node(task)) for task in tasks))
@@ -31,8 +31,8 @@ def rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iterator[Te
     for task in tasks:
         line = Text(f"{task.task_id:<{ids}}  {set_cell_size(_node(task), nodes)}  ")
         line.append(set_cell_size(printable(task.owner), owner_width))
-        line.append(set_cell_size(short_title(task, titles), titles) + "  ")
-        line.append(printable(brief(task.reason)) or "-", style="red")
+        line.append(set_cell_size(truncate_title(task, titles), titles) + "  ")
+        line.append(printable(shorten_reason(task.reason)) or "-", style="red")
         line.truncate(width, overflow="ellipsis")
         yield line
 
@@ -41,7 +41,7 @@ def _node(task: Task) -> str:
     return "-" if task.last_attempt is None else task.last_attempt.node
 
 
-def short_title(task: Task, width: int) -> str:
+def truncate_title(task: Task, width: int) -> str:
     """Return the title of a task in at most `width` columns. If it is part of an array, its value is always there."""
     title = printable(task.title)
     if cell_len(title) <= width:
@@ -53,7 +53,7 @@ def short_title(task: Task, width: int) -> str:
     return set_cell_size(f"{set_cell_size(title, room)}…{value}", width)
 
 
-def groups(found: Sequence[Failures]) -> list[str]:
+def format_groups(found: Sequence[FailureGroup]) -> list[str]:
     """Return a line for each group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
     lines = [
         f"{len(one.tasks)} x {printable(one.example) or 'no reason is shown'} ({_names(one)})"
@@ -64,7 +64,7 @@ def groups(found: Sequence[Failures]) -> list[str]:
     return lines
 
 
-def _names(found: Failures) -> str:
+def _names(found: FailureGroup) -> str:
     named = [_value(task) for task in found.tasks[:_NAMED]]
     return ", ".join([*named, "..."] if len(found.tasks) > _NAMED else named)
 

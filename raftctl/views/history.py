@@ -12,14 +12,14 @@ from rich.text import Text
 
 from raftctl.client.models import Change
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.views.failure_groups import brief
-from raftctl.views.headline import listed
-from raftctl.views.occupancy import troubles
-from raftctl.views.style import STATE_STYLES, WORK
+from raftctl.views.failure_groups import shorten_reason
+from raftctl.views.headline import join_names
+from raftctl.views.occupancy import find_unhealthy
+from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
 
-KEPT_S = 120
+RETENTION_S = 120
 KEPT_LINES = 200
-STAYS_MS = 8_000
+PIN_MS = 8_000
 """For this long, a line of *Log* is not replaced by lines of a lower rank."""
 VALID_S = 4
 """A status counts for this long if no other follows. After that, the lanes have a gap."""
@@ -32,8 +32,8 @@ class LogLine(NamedTuple):
     number: int
     at_ms: int
     rank: int
-    entry: str
-    word: str
+    log_index: str
+    label: str
     style: str
     text: str
 
@@ -71,13 +71,13 @@ class History:
         self._numbers = count()
         self._term = 0
 
-    def take_view(self, view: ClusterView, now: int) -> None:
+    def record_view(self, view: ClusterView, now: int) -> None:
         """Remember how busy the nodes are, and who has won an election."""
-        found, gone = view.status, troubles(view)
+        found, gone = view.status, find_unhealthy(view)
         busy = {node.name: node.slots - node.slots_free for node in found.nodes if view.problem is None}
         for second in range(now // 1000, now // 1000 + VALID_S):
             self._seconds[second].busy = {**busy, **dict.fromkeys(gone)}
-        for second in [one for one in self._seconds if one < now // 1000 - KEPT_S]:
+        for second in [one for one in self._seconds if one < now // 1000 - RETENTION_S]:
             del self._seconds[second]
         self.well_at_ms = {name: at for name, at in self.well_at_ms.items() if name in gone}
         self.well_at_ms |= {node.name: now for node in found.nodes if node.name not in gone}
@@ -86,11 +86,11 @@ class History:
             vote = (found.term, found.leader)
             voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
             others = sorted(voters - {found.leader})
-            votes = f", with the vote{'s' * (len(others) > 1)} of {listed(others, 6)}" if others else ""
+            votes = f", with the vote{'s' * (len(others) > 1)} of {join_names(others, 6)}" if others else ""
             rank, self._term = ELECTION if self._term else USUAL, found.term
             self._add(now, rank, "", f"term {found.term}", "yellow", f"{found.leader} leads{votes}")
 
-    def take_change(self, change: Change, now: int) -> None:
+    def record_change(self, change: Change, now: int) -> None:
         """Remember a change, if it concerns *Executing* or *Free Nodes*."""
         task, what, node, index = change.task, change.change, change.node, str(change.index)
         if what.startswith("node_"):
@@ -101,7 +101,12 @@ class History:
         where = f"{task.task_id} on {node}"
         if what == "running":
             self._add(
-                now, USUAL, index, "Occupy", WORK, where + f", attempt {last.number}" * (last.number > 1)
+                now,
+                USUAL,
+                index,
+                "Occupy",
+                BUSY_COLOUR,
+                where + f", attempt {last.number}" * (last.number > 1),
             )
         elif what in ("succeeded", "failed", "cancelled", "retrying"):
             second = self._seconds[now // 1000]
@@ -112,11 +117,13 @@ class History:
                 second.ended[node] += (
                     min(max(last.ended_at_ms - last.started_at_ms, 1), 1000) / 1000 * task.slots
                 )
-            text = f"{where}: {last.outcome.replace('_', ' ')}: {brief(last.reason)}".removesuffix(": ")
+            text = f"{where}: {last.outcome.replace('_', ' ')}: {shorten_reason(last.reason)}".removesuffix(
+                ": "
+            )
             style = "red" if failed else STATE_STYLES.get(last.outcome, "")
             self._add(now, FAILURE if failed else USUAL, index, "Vacate", style, text)
 
-    def take_gap(self, now: int) -> None:
+    def record_gap(self, now: int) -> None:
         """Remember that changes are missing."""
         self._add(
             now, CLUSTER, "", "Gap", "yellow", "some changes are missing: the cluster no longer keeps them"
@@ -126,19 +133,19 @@ class History:
         self._lines[rank].append(LogLine(next(self._numbers), now, rank, *cells))
         self._seconds[now // 1000].line_count += 1
 
-    def log(self, rows: int, now: int) -> tuple[list[LogLine], int]:
+    def select_lines(self, rows: int, now: int) -> tuple[list[LogLine], int]:
         """Return the lines for this many rows, the latest first, and how many lines came in the last second."""
         lines = [line for ranked in self._lines.values() for line in ranked]
         # Tasks start right after others have ended, so the latest few lines would hardly ever show a Vacate.
         pair = {
-            line.word: line for line in self._lines[USUAL] if line.entry and now - line.at_ms < STAYS_MS
+            line.label: line for line in self._lines[USUAL] if line.log_index and now - line.at_ms < PIN_MS
         }.values()
         lines.sort(
-            key=lambda one: (one.rank * (now - one.at_ms < STAYS_MS), one in pair, one.number), reverse=True
+            key=lambda one: (one.rank * (now - one.at_ms < PIN_MS), one in pair, one.number), reverse=True
         )
         return sorted(lines[:rows], reverse=True), self._seconds.get(now // 1000 - 1, _Second()).line_count
 
-    def lane(self, name: str, slots: int, seconds: int, now: int) -> Text:
+    def render_sparkline(self, name: str, slots: int, seconds: int, now: int) -> Text:
         """Return one character for each of the last seconds. A failure is higher than any work."""
         lane, unknown = Text(), _Second()
         for number in range(now // 1000 - seconds + 1, now // 1000 + 1):
@@ -151,5 +158,5 @@ class History:
                 lane.append("█", "red")
             else:
                 level = math.ceil(5 * min(max(busy, second.ended.get(name, 0)) / max(slots, 1), 1))
-                lane.append("▁▂▃▄▅▆"[level], WORK if level else "dim")
+                lane.append("▁▂▃▄▅▆"[level], BUSY_COLOUR if level else "dim")
         return lane

@@ -25,7 +25,7 @@ _WIDE = {
 """The further columns of ``-o wide``, with their keys in a row."""
 
 
-def rows(view: ClusterView | None, directory: ClusterDirectory | None) -> dict[str, Data]:
+def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> dict[str, Data]:
     """Return a row for each node by name: what the cluster knows, what the node answers, and the state of its process.
 
     Args:
@@ -50,7 +50,7 @@ def _known_to_cluster(view: ClusterView) -> dict[str, Data]:
     found = {}
     for node in view.status.nodes:
         info = view.infos.get(node.name)
-        row = data.node(node, answers=info is not None)
+        row = data.dump_node(node, answers=info is not None)
         if info is None and node.health == "up":
             row["health"] = "silent"  # the replicated state says `up` until the node's lease has expired
         row |= {"stale": view.stale, "process": "unknown", "started_at": None}
@@ -77,24 +77,24 @@ def _unknown(node: NodeRecord) -> Data:
     }
 
 
-def table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool) -> RenderableType:
+def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool) -> RenderableType:
     """Return the table of these rows, with a warning above it if they may be out of date."""
     more = _WIDE if wide else {}
-    made = style.table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", "SLOTS", "ADDRESS", ">PID", *more)
+    made = style.make_table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", "SLOTS", "ADDRESS", ">PID", *more)
     for row in nodes:
         made.add_row(
             row["id"],
-            style.state(row["raft_role"] if row["role"] == "voter" or row["leads"] else row["role"]),
-            style.state(row["process"]),
-            style.state(row["health"]),
+            style.colorize(row["raft_role"] if row["role"] == "voter" or row["leads"] else row["role"]),
+            style.colorize(row["process"]),
+            style.colorize(row["health"]),
             "-" if row["slots"] is None else f"{row['slots_free']}/{row['slots']}",
             *(_text(row[key]) for key in ("address", "pid", *more.values())),
         )
-    stale = None if view is None else status.staleness(view)
+    stale = None if view is None else status.render_staleness(view)
     return made if stale is None else Group(stale, made)
 
 
-def detail(row: Data) -> str:
+def format_details(row: Data) -> str:
     """Return a line for each value in the row of a node."""
     return "\n".join(f"{key:<16} {_text(value)}" for key, value in row.items())
 

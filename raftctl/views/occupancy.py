@@ -20,7 +20,7 @@ class AwayNode(Record):
     task_ids: tuple[str, ...]
 
 
-class Places(Record):
+class Occupancy(Record):
     """The rows of the tables *Executing* and *Free Nodes*, and the nodes that are in neither."""
 
     executing: tuple[ExecutingRow, ...]
@@ -28,7 +28,7 @@ class Places(Record):
     away: tuple[AwayNode, ...]
 
 
-def places(view: ClusterView) -> Places:
+def classify_nodes(view: ClusterView) -> Occupancy:
     """Return the rows of the tables *Executing* and *Free Nodes*, and the nodes that are away."""
     found = view.status
     busy = {row.node for row in found.executing}
@@ -40,16 +40,18 @@ def places(view: ClusterView) -> Places:
         gone = _gone(view, node)
         if gone or node.name not in busy | free:
             tasks = tuple(dict.fromkeys(row.task_id for row in found.executing if row.node == node.name))
-            reasons = (*gone, *limits(view, node)) or ("no slots" if node.slots == 0 else "no free slot",)
+            reasons = (*gone, *list_warnings(view, node)) or (
+                "no slots" if node.slots == 0 else "no free slot",
+            )
             away[node.name] = AwayNode(node, reasons, tasks)
-    return Places(
+    return Occupancy(
         tuple(row for row in found.executing if row.node not in away),
         tuple(row for row in found.free_nodes if row.node not in away),
         tuple(away.values()),
     )
 
 
-def troubles(view: ClusterView) -> dict[str, str]:
+def find_unhealthy(view: ClusterView) -> dict[str, str]:
     """Return a short word for each node that is down or unreachable, by name: ``down``, ``cut off``, ``lost``."""
     short = {"cut off from the leader": "cut off", "unregistered": "starting"}
     found = {}
@@ -75,7 +77,7 @@ def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     return tuple(reasons)
 
 
-def limits(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
+def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     """Return the warnings about a healthy node: a full disk, an old version, and so on."""
     info = view.infos.get(node.name)
     found = []

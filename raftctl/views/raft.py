@@ -19,7 +19,9 @@ _SHOWN_STORES = 3
 _WIDE = (">SIZE", "VOTE", ">FSYNC", ">SLOWEST", ">QUEUE", ">LATE", ">INC", "STORE")
 
 
-def page(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str, *, wide: bool = False) -> Group:
+def render_status(
+    infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str, *, wide: bool = False
+) -> Group:
     """Return a table of all nodes, and a table with what the leader knows about the log of each follower."""
     leader = leading(infos.values())
     head = _head(cluster, leader.name if leader is not None else None)
@@ -27,23 +29,23 @@ def page(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str, *, 
     if leader is not None and leader.transfer_target is not None:
         head.append(f"  transferring to {leader.transfer_target}", style="yellow")
     columns = (*_NODES, *_WIDE) if wide else _NODES
-    nodes = style.table("Nodes", *columns)
+    nodes = style.make_table("Nodes", *columns)
     for name in sorted(infos, key=natural):
         nodes.add_row(*_node_cells(infos[name], wide=wide))
     for name in sorted(silent, key=natural):
-        nodes.add_row(Text(name, style="bold"), style.state("silent"), *["-"] * (len(columns) - 2))
+        nodes.add_row(Text(name, style="bold"), style.colorize("silent"), *["-"] * (len(columns) - 2))
     parts: list[RenderableType] = [head, Text(), nodes]
     full = sorted((name for name, info in infos.items() if info.disk_full), key=natural)
     if full:
         parts += [Text(), Text(f"disk full: {', '.join(full)}; {_without_room(infos, leader)}", style="red")]
-    if lost := style.lost_entries(with_lost_entries(infos.values())):
+    if lost := style.render_log_loss(with_lost_entries(infos.values())):
         parts += [Text(), *lost]
     if leader is not None and leader.peers:
         parts += [Text(), _replication(leader)]
     return Group(*parts)
 
 
-def members(found: Membership, cluster: str) -> Group:
+def render_members(found: Membership, cluster: str) -> Group:
     """Return the table of the members, and what the current change does to each of them."""
     head = _head(cluster, found.answered_by if found.leads else None)
     if found.joint:
@@ -51,11 +53,11 @@ def members(found: Membership, cluster: str) -> Group:
     parts: list[RenderableType] = [head]
     if not found.leads:
         parts.append(Text(f"STALE: according to {found.answered_by}", style="bold yellow"))
-    table = style.table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "THEN", note=_count(found))
+    table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "THEN", note=_count(found))
     for member in found.members:
         table.add_row(
             Text(member.name, style="bold"),
-            style.state(member.role),
+            style.colorize(member.role),
             member.address,
             member.store_id,
             _then(member),
@@ -68,7 +70,7 @@ def members(found: Membership, cluster: str) -> Group:
     return Group(*parts)
 
 
-def snapshot(found: SnapshotTaken) -> str:
+def format_snapshot(found: SnapshotTaken) -> str:
     """Return a sentence about a new snapshot."""
     return (
         f"{found.node}: snapshot of the entries up to {found.index} (term {found.term}, {size(found.size_bytes)}); "
@@ -121,14 +123,14 @@ def _node_cells(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
 def _role(info: NodeInfo) -> Text:
     """Return the node's Raft role. For followers that are not voters, return for example ``learner`` instead."""
     if info.membership in ("voter", "unknown"):
-        return style.state(info.role)
+        return style.colorize(info.role)
     if info.role == "leader":
-        return style.state("leader").append(f", {info.membership}", style="yellow")
-    return style.state(info.membership)
+        return style.colorize("leader").append(f", {info.membership}", style="yellow")
+    return style.colorize(info.membership)
 
 
 def _replication(leader: NodeInfo) -> Table:
-    table = style.table(
+    table = style.make_table(
         "Replication",
         "PEER",
         ">MATCH",

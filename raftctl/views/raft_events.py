@@ -17,18 +17,18 @@ _STYLES = {
 }
 
 
-def line(event: RaftEvent) -> Text:
+def render_event(event: RaftEvent) -> Text:
     """Return a line like ``12:00:00.123  n1 votes for n3 in term 5``."""
     out = Text(f"{clock(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
     return out.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
 
 
-def lines(events: Sequence[RaftEvent]) -> Group | str:
+def render_events(events: Sequence[RaftEvent]) -> Group | str:
     """Return a line for each event."""
-    return Group(*map(line, events)) if events else "the nodes know of no events"
+    return Group(*map(render_event, events)) if events else "the nodes know of no events"
 
 
-def notes(update: RaftUpdate, shown: Sequence[RaftEvent]) -> Iterator[str]:
+def describe_gaps(update: RaftUpdate, shown: Sequence[RaftEvent]) -> Iterator[str]:
     """Yield what is missing: the nodes that do not answer, and those whose earlier events are not known.
 
     Args:

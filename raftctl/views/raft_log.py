@@ -13,7 +13,7 @@ from raftctl.views import style
 LEGEND = "Numbers are terms; a ? marks an entry that is not committed, as far as this node knows."
 
 
-def page(logs: Sequence[NodeLog], silent: Sequence[str], count: int) -> RenderableType:
+def render_logs(logs: Sequence[NodeLog], silent: Sequence[str], count: int) -> RenderableType:
     """Return a table with a row for each index and a column for each node.
 
     Args:
@@ -23,7 +23,7 @@ def page(logs: Sequence[NodeLog], silent: Sequence[str], count: int) -> Renderab
     """
     rows = {one.node: {entry.index: entry for entry in one.entries} for one in logs}
     last = max((one.last_index for one in logs), default=0)
-    table = style.table("Log", ">INDEX", *(f">{one.node}" for one in logs), "CONTENT")
+    table = style.make_table("Log", ">INDEX", *(f">{one.node}" for one in logs), "CONTENT")
     for index in range(max(1, last - count + 1), last + 1):
         found = {one.node: rows[one.node].get(index) for one in logs}
         differ = len({entry.term for entry in found.values() if entry is not None}) > 1

@@ -8,21 +8,21 @@ from raftd.scheduler.state.model import WHOLE_GPU
 from raftd.scheduler.state.resources import format_gpus, format_memory
 
 
-def needs(found: Needs) -> str:
+def format_requests(found: Needs) -> str:
     """Return the needs of a task as its options: ``--mem 8G --gpus 1 --limit db=2``."""
     words = [f"--mem {format_memory(found.memory_mib)}"] if found.memory_mib else []
     words += [f"--gpus {format_gpus(found.milli_gpus)}"] if found.milli_gpus else []
     return " ".join([*words, *(f"--limit {name}={most}" for name, most in sorted(found.limits.items()))])
 
 
-def free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
+def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
     """Return the memory and the GPUs of these nodes together, each as free/total: ``2G/8G``, ``0.5/2``."""
     memory = sum(node.memory_free_mib for node in nodes), sum(node.memory_mib for node in nodes)
     gpus = sum(node.gpus_free for node in nodes), sum(node.gpus for node in nodes)
     return "/".join(map(format_memory, memory)), f"{gpus[0]:g}/{gpus[1]}"
 
 
-def too_large(task: Task, nodes: Sequence[NodeRow]) -> str:
+def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
     """Return what a task needs and what the largest of these nodes has; empty if one of them is large enough."""
     wanted = task.needs or Needs()
     needed = (task.slots, wanted.memory_mib, wanted.milli_gpus / WHOLE_GPU)

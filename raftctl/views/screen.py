@@ -14,13 +14,13 @@ from raftctl.client.errors import Unavailable
 from raftctl.client.models import NodeRow, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import status, style
-from raftctl.views.failure_groups import brief
-from raftctl.views.failures import short_title
-from raftctl.views.headline import OLD, sentence
-from raftctl.views.history import KEPT_S, History
-from raftctl.views.occupancy import limits, troubles
+from raftctl.views.failure_groups import shorten_reason
+from raftctl.views.failures import truncate_title
+from raftctl.views.headline import STALE_NOTICE, build_headline
+from raftctl.views.history import RETENTION_S, History
+from raftctl.views.occupancy import find_unhealthy, list_warnings
 from raftctl.views.status import Details, Section
-from raftctl.views.tasks import next_date
+from raftctl.views.tasks import format_next_run
 
 MIN_COLUMNS, MIN_LINES = 50, 8
 WIDE = 110
@@ -31,8 +31,8 @@ _MIN_WIDTHS = {"STATE": len("cut off 1m00s"), ">TIME": len("1m00s")}
 _SHORTENED = ("TASK", "NOTE", "PROGRESS", "OWNER")
 
 
-def heights(
-    lines: int, *, members: int, nodes: int, slots: int, jobs: int, others: int = 0
+def allocate_rows(
+    lines: int, *, members: int, nodes: int, slots: int, jobs: int, extra: int = 0
 ) -> dict[str, int]:
     """Return the number of rows of each part, so that they fill the terminal; 0 if there is no room for a part.
 
@@ -52,13 +52,13 @@ def heights(
         if (more := min(wanted - rows[part], left - frame)) > 0:
             rows[part] += more
             left -= more + frame
-    if rows["Log"] and (lacking := jobs + others - rows["Jobs"]) > 0:
+    if rows["Log"] and (lacking := jobs + extra - rows["Jobs"]) > 0:
         rows["Jobs"] += lacking if lacking < rows["Log"] else rows["Log"] + _FRAME_LINES["Log"]
         rows["Log"] = max(rows["Log"] - lacking, 0)
     return rows
 
 
-def screen(
+def render_screen(
     view: ClusterView,
     details: Details,
     history: History,
@@ -78,24 +78,27 @@ def screen(
         problem: why there is no newer view, if no node answers.
     """
     (columns, lines), found = size, view.status
-    words = sentence(view, now - history.led_at_ms)
+    words = build_headline(view, now - history.led_at_ms)
     if problem is not None:
-        words = Text(f"The cluster has not answered for {without_fraction(since_ms)}.", "bold red"), OLD
+        words = (
+            Text(f"The cluster has not answered for {without_fraction(since_ms)}.", "bold red"),
+            STALE_NOTICE,
+        )
         view = replace(view, problem=Unavailable(problem))
     head = _head(*words, f"{cluster}  term {found.term}  commit {found.commit_index}", columns)
     if columns < MIN_COLUMNS or lines < MIN_LINES:
         return [head, _cell(f"The tables need {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
-    nodes = status.shown_nodes(view)
+    nodes = status.list_nodes(view)
     jobs = _jobs(view, details, history, columns, now_ms(found.read) + since_ms)
-    rows = heights(
+    rows = allocate_rows(
         lines,
         members=sum(node.is_member for node in nodes),
         nodes=len(nodes),
         slots=sum(node.slots for node in nodes),
         jobs=len(found.jobs),
-        others=len(jobs) - len(found.jobs),
+        extra=len(jobs) - len(found.jobs),
     )
-    old = ", old" if OLD in words[1] else ""
+    old = ", old" if STALE_NOTICE in words[1] else ""
 
     def table(section: Section, width: int) -> list[Text]:
         body = _grid(section, rows["Executing"], width, history)
@@ -106,17 +109,17 @@ def screen(
     name_width = min(max([4, *(len(node.name) for node in nodes)]), columns // 6)
     right = min(max(22 + name_width, columns * 2 // 7 + 4), columns * 2 // 5, 44 + name_width)
     executing = table(
-        status.executing(view, details, 0 if old else since_ms, wide=columns >= WIDE), columns - right
+        status.render_executing(view, details, 0 if old else since_ms, wide=columns >= WIDE), columns - right
     )
-    free = table(status.free_nodes(view, wide=columns >= WIDE), right)
+    free = table(status.render_free_nodes(view, wide=columns >= WIDE), right)
 
-    seconds = min(max(columns - 56 - name_width, 5), KEPT_S)
+    seconds = min(max(columns - 56 - name_width, 5), RETENTION_S)
     answering = replace(view, infos={}) if problem else view
     body = _nodes(answering, history, rows["Nodes"], columns, seconds, now, since_ms)
     voters = f"{found.quorum.up} of {count_of(found.quorum.voters, 'voter')}"
     note = f"{'old' if problem else 'no leader' if old else voters}; last {seconds} s"
     drawn = [head, *_frame("Nodes", note, body, columns, rows["Nodes"])]
-    if warnings := [Text(problem, "red")] if problem else status.warnings(view):
+    if warnings := [Text(problem, "red")] if problem else status.render_warnings(view):
         more = f"and {len(warnings) - 1} more: raftctl status" if warnings[1:] else ""
         drawn[-1] = _border("╰╯", warnings[0], columns, more)
     drawn += [Text.assemble(*pair) for pair in zip(executing, free, strict=True)]
@@ -127,7 +130,7 @@ def screen(
             "Jobs", note, jobs, columns, rows["Jobs"], total, "" if rows["Log"] else "no room for Log"
         )
     else:
-        drawn[1] = _border("╭╮", style.heading("Nodes"), columns, "no room for Jobs and Log")
+        drawn[1] = _border("╭╮", style.render_heading("Nodes"), columns, "no room for Jobs and Log")
     return drawn + (_log(history, rows["Log"], columns, now) if rows["Log"] else [])
 
 
@@ -144,13 +147,13 @@ def _nodes(
     view: ClusterView, history: History, rows: int, width: int, seconds: int, now: int, since_ms: int
 ) -> list[Text]:
     """Return the rows of *Nodes*. If there are too many nodes, the last row counts the least important ones."""
-    nodes, gone = status.shown_nodes(view), troubles(view)
+    nodes, gone = status.list_nodes(view), find_unhealthy(view)
     fits_members = sum(node.is_member for node in nodes) < rows
 
     def word(node: NodeRow) -> str:
         return (
             gone.get(node.name)
-            or (*limits(view, node), "busy" if node.slots_free < node.slots else "idle")[0]
+            or (*list_warnings(view, node), "busy" if node.slots_free < node.slots else "idle")[0]
         )
 
     def rank(node: NodeRow) -> tuple[bool, ...]:
@@ -159,9 +162,11 @@ def _nodes(
 
     others = {node.name: node for node in sorted(nodes, key=rank)[rows - 1 :] if len(nodes) > rows}
     shown = [node for node in nodes if node.name not in others]
-    section = status.nodes(view, shown, since_ms, {name: now - at for name, at in history.well_at_ms.items()})
+    section = status.render_nodes(
+        view, shown, since_ms, {name: now - at for name, at in history.well_at_ms.items()}
+    )
     cells = [
-        (*row[:2], history.lane(node.name, node.slots, seconds, now), *row[2:])
+        (*row[:2], history.render_sparkline(node.name, node.slots, seconds, now), *row[2:])
         for node, row in zip(shown, section.rows, strict=True)
     ]
     names = dict.fromkeys(("NODE", "STATE", "LANE", ">BUSY", "NOTE"), True)
@@ -179,26 +184,26 @@ def _jobs(view: ClusterView, details: Details, history: History, width: int, now
     found = view.status
     if not found.jobs:
         history.widths["Jobs"].clear()
-    section = status.jobs(view, details, now, bar_width=1, title_width=width // 5)
+    section = status.render_jobs(view, details, now, bar_width=1, title_width=width // 5)
     used = _grid(section, len(found.jobs), width, history)[0].cell_len
     bar_width = max(width - _FRAME_COLUMNS - used + 1, 8)
-    section = status.jobs(view, details, now, bar_width=bar_width, title_width=width // 5)
+    section = status.render_jobs(view, details, now, bar_width=bar_width, title_width=width // 5)
     body = _grid(section, len(found.jobs), width, history)[1:]
-    if single := status.single_tasks(view, details, now):
+    if single := status.render_standalone(view, details, now):
         body.append(single)
     for task in found.schedules[:1]:
         more = f" (and {found.scheduled - 1} more)" if found.scheduled > 1 else ""
-        when = "paused" if task.paused else f"next {next_date(task)}"
+        when = "paused" if task.paused else f"next {format_next_run(task)}"
         body.append(Text.assemble((f"Scheduled{more}: ", "dim"), f"{task.task_id}, {when}: {task.title}"))
-    for task in status.recent_failures(view, now)[:1]:
-        title = f"{task.task_id} {short_title(task, width // 5)}  "
-        body.append(Text.assemble(("Latest failure: ", "dim"), title, (brief(task.reason), "red")))
+    for task in status.list_recent_failures(view, now)[:1]:
+        title = f"{task.task_id} {truncate_title(task, width // 5)}  "
+        body.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task.reason), "red")))
     return body or [Text("none", "dim")]
 
 
 def _log(history: History, rows: int, width: int, now: int) -> list[Text]:
-    lines, rate = history.log(rows, now)
-    cells = [(Text(line.entry, "dim"), Text(line.word, line.style), line.text) for line in lines]
+    lines, rate = history.select_lines(rows, now)
+    cells = [(Text(line.log_index, "dim"), Text(line.label, line.style), line.text) for line in lines]
     body = _grid(Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), cells), rows, width, history)
     note = f"a sample of {rate} changes a second" if rate > rows else ""
     return _frame("Log", note, body[1:], width, rows, hint="q quits")

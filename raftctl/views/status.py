@@ -28,12 +28,12 @@ from raftctl.client.process.user import user_name
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.partitions import in_words
 from raftctl.views import resources, style
-from raftctl.views.failure_groups import brief
-from raftctl.views.failures import short_title
-from raftctl.views.headline import sentence
-from raftctl.views.occupancy import limits, places, troubles
+from raftctl.views.failure_groups import shorten_reason
+from raftctl.views.failures import truncate_title
+from raftctl.views.headline import build_headline
+from raftctl.views.occupancy import classify_nodes, find_unhealthy, list_warnings
 from raftctl.views.style import STATE_STYLES
-from raftctl.views.tasks import last_run, next_date
+from raftctl.views.tasks import format_last_run, format_next_run
 from raftd.scheduler.state.resources import format_gpus, format_memory
 
 SHOWN_FAILURES = 5
@@ -42,7 +42,7 @@ SHOWN_FAILURES_MS = 3_600_000
 MAX_TITLE = 24
 """How much of a task's title is shown beside the reason why it failed, in columns."""
 ALL_CORDONED = "all nodes are cordoned, so no task starts; to start the work: raftctl node uncordon --all"
-USUAL_SILENCE_MS = 2_000
+LAST_SEEN_WARNING_MS = 2_000
 """The leader hears more often from a healthy node."""
 
 
@@ -55,13 +55,13 @@ class Details(Record):
         needs: the memory and GPUs of the running tasks, by id.
     """
 
-    me: str = ""
+    user: str = ""
     waiting: Mapping[str, tuple[Explanation, ...]] = field(default_factory=dict)
     needs: Mapping[str, Needs] = field(default_factory=dict)
 
     def is_foreign(self, work: Task | JobRow | ExecutingRow) -> bool:
         """Return whether a task or job belongs to another owner than the user."""
-        return work.owner not in (self.me or user_name(), "")
+        return work.owner not in (self.user or user_name(), "")
 
 
 class Section(Record):
@@ -90,15 +90,15 @@ class Section(Record):
 
     def __rich__(self) -> RenderableType:
         if not self.rows:
-            return style.heading(self.title, self.if_empty)
+            return style.render_heading(self.title, self.if_empty)
         needed = self.needed()
-        made = style.table(self.title, *needed, note=self.note)
+        made = style.make_table(self.title, *needed, note=self.note)
         for row in self.rows:
             made.add_row(*(row[at] for at in needed.values()))
         return made
 
 
-def summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text:
+def render_summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text:
     """Return one line: cluster, leader, term, quorum, commit index, queue.
 
     Args:
@@ -126,9 +126,9 @@ def summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text
     return line
 
 
-def staleness(view: ClusterView) -> Text | None:
+def render_staleness(view: ClusterView) -> Text | None:
     """Return a warning if the view is stale, else None."""
-    return style.staleness(view.status.read, view.problem.message if view.problem is not None else "")
+    return style.render_staleness(view.status.read, view.problem.message if view.problem is not None else "")
 
 
 def all_cordoned(nodes: Sequence[NodeRow]) -> bool:
@@ -137,7 +137,7 @@ def all_cordoned(nodes: Sequence[NodeRow]) -> bool:
     return bool(held) and all(held)
 
 
-def partition(view: ClusterView) -> str:
+def format_partition(view: ClusterView) -> str:
     """Return which nodes cannot reach each other because of fault injection: ``cut: n1 n2 | n3 n4 n5``; or nothing."""
     names = [node.name for node in view.status.nodes if not node.is_removed]
     names += sorted({name for cut in view.cuts for name in cut} - set(names))
@@ -145,14 +145,14 @@ def partition(view: ClusterView) -> str:
     return f"cut: {words}" if words else ""
 
 
-def shown_nodes(view: ClusterView) -> list[NodeRow]:
+def list_nodes(view: ClusterView) -> list[NodeRow]:
     """Return the nodes in the order of *Nodes*: the members, then the workers."""
     return sorted(
         (node for node in view.status.nodes if not node.is_removed), key=lambda node: not node.is_member
     )
 
 
-def nodes(
+def render_nodes(
     view: ClusterView, shown: Sequence[NodeRow], since_ms: int = 0, gone_ms: Mapping[str, int] | None = None
 ) -> Section:
     """Return the *Nodes* table: the role or the trouble of each node.
@@ -161,22 +161,22 @@ def nodes(
         since_ms: the age of the view.
         gone_ms: for how long nodes have been in trouble, as far as that is known.
     """
-    gone, ran = troubles(view), {row.node.name: row.task_ids for row in places(view).away}
+    gone, ran = find_unhealthy(view), {row.node.name: row.task_ids for row in classify_nodes(view).away}
 
     def cells(node: NodeRow) -> tuple[str | Text, ...]:
-        notes = list(limits(view, node))
+        notes = list(list_warnings(view, node))
         if node.name in gone:
             time = f" {without_fraction(gone_ms[node.name])}" if gone_ms and node.name in gone_ms else ""
             left_ms = None if view.problem else node.lease_left_ms  # only a leader starts tasks
             notes = [_starts_again(left_ms, ran[node.name], since_ms), *notes] if ran[node.name] else notes
             colour = "dim" if gone[node.name] == "stopped" else "red"
             return Text(gone[node.name] + time, colour), Text("-", "dim"), Text(", ".join(notes), "red")
-        if (node.last_seen_ms or 0) >= USUAL_SILENCE_MS:
+        if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
             notes.append(f"last seen {without_fraction((node.last_seen_ms or 0) + since_ms)} ago")
         role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
         busy = f"{node.slots - node.slots_free}/{node.slots}"
         return (
-            style.state("leader" if node.name == view.status.leader else role),
+            style.colorize("leader" if node.name == view.status.leader else role),
             busy,
             Text(", ".join(notes), "yellow"),
         )
@@ -193,15 +193,17 @@ def _starts_again(lease_left_ms: int | None, task_ids: Sequence[str], since_ms: 
     return f"{tasks} again in {without_fraction(max(lease_left_ms - since_ms, 1) + 999)}"
 
 
-def jobs(view: ClusterView, details: Details, now: int, *, bar_width: int, title_width: int = 0) -> Section:
+def render_jobs(
+    view: ClusterView, details: Details, now: int, *, bar_width: int, title_width: int = 0
+) -> Section:
     """Return the *Jobs* table: how much of each unfinished job is done, and its time left or why it does not move."""
 
     def cells(row: JobRow) -> tuple[str | Text, ...]:
         ended = row.total - row.pending - row.running
-        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.WORK)
+        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.BUSY_COLOUR)
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
-        left = "" if row.left_ms is None or view.problem else f"{about(row.left_ms)} left"
+        left = "" if row.left_ms is None or view.problem else f"{format_eta(row.left_ms)} left"
         return (
             *(row.job_id, row.owner or "-", title, done, f"{ended:>{len(str(row.total))}}/{row.total}"),
             Text(f"{row.failed} failed" if row.failed else "", "red"),
@@ -214,7 +216,7 @@ def jobs(view: ClusterView, details: Details, now: int, *, bar_width: int, title
     return Section("Jobs", columns, list(map(cells, found.jobs)), _more(found.job_count - len(found.jobs)))
 
 
-def single_count(found: Status) -> int | None:
+def count_standalone(found: Status) -> int | None:
     """Return how many waiting tasks belong to no job; None if that is unknown, because there are too many jobs."""
     return (
         None
@@ -223,9 +225,9 @@ def single_count(found: Status) -> int | None:
     )
 
 
-def single_tasks(view: ClusterView, details: Details, now: int) -> Text:
+def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
     """Return a line about the waiting tasks that belong to no job; empty if there are none."""
-    count, why = single_count(view.status), _why(view, details, "", now)
+    count, why = count_standalone(view.status), _why(view, details, "", now)
     if count == 0 or not (count or why):
         return Text()
     tasks = count_of(count, "single task") if count else "Single tasks"
@@ -266,7 +268,7 @@ def _last(tasks: Sequence[Task], details: Details) -> dict[str, str | bool]:
     return {"OWNER": any(map(details.is_foreign, tasks)), "TASK": ""}
 
 
-def about(left_ms: int) -> str:
+def format_eta(left_ms: int) -> str:
     """Return an estimated time, such as ``about 4 min``. It is so rough that it rarely changes."""
     seconds = left_ms / 1000
     if seconds < 10:
@@ -274,14 +276,14 @@ def about(left_ms: int) -> str:
     return f"about {rough_time(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
 
 
-def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: bool = True) -> Section:
+def render_executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: bool = True) -> Section:
     """Return the *Executing* table, with one row for each task.
 
     Args:
         since_ms: the age of the view, which is added to the run times of the tasks.
         wide: whether there is room for progress bars. Otherwise the percentage stands after the title.
     """
-    found, running = view.status, places(view).executing
+    found, running = view.status, classify_nodes(view).executing
     slots = Counter(row.task_id for row in running)
 
     def cells(row: ExecutingRow) -> tuple[str | Text, ...]:
@@ -294,7 +296,7 @@ def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: b
             *(row.owner or "-", str(slots[row.task_id])),
             format_memory(needs.memory_mib) if needs.memory_mib else absent,
             format_gpus(needs.milli_gpus) if needs.milli_gpus else absent,
-            style.bar(row.progress, row.message[:24]),
+            style.render_progress(row.progress, row.message[:24]),
             Text.assemble((remark, "yellow"), printable(row.task), (percent, "dim")),
         )
 
@@ -310,53 +312,53 @@ def executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: b
     return Section("Executing", columns, rows, if_empty="nothing")
 
 
-def free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
+def render_free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
     """Return the *Free Nodes* table. It has memory and GPUs only if tasks ask for them, and their totals if `wide`."""
     found = view.status
-    free = {node.name: resources.free([node]) for node in found.nodes}
+    free = {node.name: resources.format_free([node]) for node in found.nodes}
     rows: list[Sequence[str | Text]] = [
         (
             Text(row.node, "bold"),
             str(row.slots_free),
             *(one if wide else one.split("/")[0] for one in free[row.node]),
         )
-        for row in places(view).free
+        for row in classify_nodes(view).free
     ]
     columns = {"NODE": True, ">SLOTS": True, ">MEMORY": found.needs_memory, ">GPUS": found.needs_gpus}
     return Section("Free Nodes", columns, rows, if_empty="none")
 
 
-def failed(view: ClusterView, now: int) -> Section:
+def render_failed(view: ClusterView, now: int) -> Section:
     """Return the table of the tasks that failed last, with their reasons."""
     rows = [
         (
             task.task_id,
             "-" if task.last_attempt is None else task.last_attempt.node,
             clock(task.finished_at_ms),
-            short_title(task, MAX_TITLE),
-            Text(printable(brief(task.reason)), style="red"),
+            truncate_title(task, MAX_TITLE),
+            Text(printable(shorten_reason(task.reason)), style="red"),
         )
-        for task in recent_failures(view, now)
+        for task in list_recent_failures(view, now)
     ]
     columns = {"ID": "", "NODE": "", "AT": "", "FAILED TASK": "", "REASON": ""}
     return Section("Failed", columns, rows)
 
 
-def recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
+def list_recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
     """Return the latest tasks that failed within the last hour, the latest first."""
     since = now - SHOWN_FAILURES_MS
     return tuple(task for task in view.status.failures[:SHOWN_FAILURES] if (task.finished_at_ms or 0) > since)
 
 
-def without_jobs(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
+def exclude_job_tasks(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
     """Return the tasks that do not belong to a job in the table *Jobs*."""
     shown = {row.job_id for row in view.status.jobs}
     return tuple(task for task in tasks if task.job_id not in shown)
 
 
-def pending(view: ClusterView, details: Details, now: int) -> Section:
+def render_pending(view: ClusterView, details: Details, now: int) -> Section:
     """Return the table of the tasks that are next in the queue."""
-    tasks = without_jobs(view, view.status.next_pending)
+    tasks = exclude_job_tasks(view, view.status.next_pending)
     rows = [
         (task.task_id, _waiting(task, now), str(task.priority), task.owner or "-", task.title)
         for task in tasks
@@ -374,14 +376,14 @@ def _waiting(task: Task, now: int) -> str:
     return ago(task.submitted_at_ms, now).removesuffix(" ago")
 
 
-def schedules(view: ClusterView, details: Details) -> Section:
+def render_schedules(view: ClusterView, details: Details) -> Section:
     """Return the table of the schedules that are due next."""
     tasks = view.status.schedules
     rows = [
         (
             one.task_id,
-            "paused" if one.paused else next_date(one),
-            last_run(one) or "-",
+            "paused" if one.paused else format_next_run(one),
+            format_last_run(one) or "-",
             one.owner or "-",
             one.title,
         )
@@ -391,15 +393,15 @@ def schedules(view: ClusterView, details: Details) -> Section:
     return Section("Scheduled", columns, rows, _more(view.status.scheduled - len(rows)))
 
 
-def recent(view: ClusterView, details: Details, now: int) -> Section:
+def render_recent(view: ClusterView, details: Details, now: int) -> Section:
     """Return the table of the tasks that ended last, without those in *Jobs* and *Failed*."""
     found = view.status
-    above = {task.task_id for task in recent_failures(view, now)}
-    tasks = [task for task in without_jobs(view, found.recent) if task.task_id not in above]
+    above = {task.task_id for task in list_recent_failures(view, now)}
+    tasks = [task for task in exclude_job_tasks(view, found.recent) if task.task_id not in above]
     rows = [
         (
             task.task_id,
-            style.state(str(task.state)),
+            style.colorize(str(task.state)),
             last.node if (last := task.last_attempt) is not None else "-",
             between(last.started_at_ms, last.ended_at_ms) if last is not None else "-",
             clock(task.finished_at_ms),
@@ -417,19 +419,19 @@ def _more(count: int) -> str:
     return f"and {count} more" if count > 0 else ""
 
 
-def warnings(view: ClusterView) -> list[Text]:
+def render_warnings(view: ClusterView) -> list[Text]:
     """Return a line for each problem of the whole cluster, the worst first."""
     serious = [f"{one.message}; try: {one.try_}" for one in view.different_states.values()]
     serious += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
-    others = [partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
+    others = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [
-        *style.lost_entries(with_lost_entries(view.infos.values())),
+        *style.render_log_loss(with_lost_entries(view.infos.values())),
         *(Text(text, "bold red") for text in serious),
         *(Text(text, "bold yellow") for text in others if text),
     ]
 
 
-def page(
+def render_status(
     view: ClusterView, cluster: str, now: int, details: Details | None = None, *, columns: int | None = None
 ) -> Group:
     """Return the whole status.
@@ -439,21 +441,21 @@ def page(
         now: Unix milliseconds.
         columns: the width of the terminal; None means no limit.
     """
-    details, (wrong, meaning) = details or Details(), sentence(view)
+    details, (wrong, meaning) = details or Details(), build_headline(view)
     head = Text.assemble(wrong, " " * bool(wrong), (meaning, "bold"))
-    parts: list[RenderableType] = [head, summary(view, cluster, columns)]
-    parts += filter(None, (staleness(view), *warnings(view)))
+    parts: list[RenderableType] = [head, render_summary(view, cluster, columns)]
+    parts += filter(None, (render_staleness(view), *render_warnings(view)))
     for part in (
-        *(nodes(view, shown_nodes(view)), executing(view, details), free_nodes(view)),
+        *(render_nodes(view, list_nodes(view)), render_executing(view, details), render_free_nodes(view)),
         *(
-            jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
-            single_tasks(view, details, now),
+            render_jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
+            render_standalone(view, details, now),
         ),
         *(
-            failed(view, now),
-            pending(view, details, now),
-            schedules(view, details),
-            recent(view, details, now),
+            render_failed(view, now),
+            render_pending(view, details, now),
+            render_schedules(view, details),
+            render_recent(view, details, now),
         ),
     ):
         if part.rows or part.if_empty if isinstance(part, Section) else part:
@@ -471,7 +473,7 @@ _STYLES = {
 }
 
 
-def line(change: Change) -> Text:
+def render_change(change: Change) -> Text:
     """Return a line like ``12:00:00  t17  running    on n3  render-tile 42, attempt 1, token 1.57``."""
     out = Text(clock(change.time_ms), style="dim")
     what = change.task.task_id if change.task is not None else change.node or "-"
@@ -494,7 +496,7 @@ def line(change: Change) -> Text:
     return out.append("  " + printable("; ".join(details)) if details else "")
 
 
-def note(text: str, now: int) -> Text:
+def render_notice(text: str, now: int) -> Text:
     """Return a line about ``--watch`` itself, for example that its connection to a node was lost."""
     out = Text(clock(now), style="dim").append(f"  -      {'watch':<10}", style="yellow")
     return out.append(f"  {printable(text)}")

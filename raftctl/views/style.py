@@ -48,7 +48,7 @@ STATE_STYLES = {
     "unknown": "dim",
 }
 
-WORK = "#4c8ed9"
+BUSY_COLOUR = "#4c8ed9"
 """The colour of work. It is readable on dark and light backgrounds, which the blue of many terminals is not."""
 
 _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++++|-#-~x_.:-=#!")
@@ -65,7 +65,7 @@ _MIN_WIDTHS = {
 """The minimum widths of some columns. Every other column is at least as wide as its name."""
 
 
-def staleness(read: ReadInfo | None, why: str = "") -> Text | None:
+def render_staleness(read: ReadInfo | None, why: str = "") -> Text | None:
     """Return a warning for a stale answer, with the reason if it is known; None for a fresh one."""
     if read is None or not read.stale:
         return None
@@ -73,7 +73,7 @@ def staleness(read: ReadInfo | None, why: str = "") -> Text | None:
     return Text(f"STALE: {why}; {where}" if why else f"STALE: {where}", style="bold yellow")
 
 
-def lost_entries(names: Iterable[str]) -> list[Text]:
+def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Return a line for each node whose log has lost entries, with the command that replaces the node."""
     return [
         Text(
@@ -84,12 +84,12 @@ def lost_entries(names: Iterable[str]) -> list[Text]:
     ]
 
 
-def state(word: str) -> Text:
+def colorize(word: str) -> Text:
     """Return a state in its colour."""
     return Text(word, style=STATE_STYLES.get(word, ""))
 
 
-def heading(title: str, note: str = "") -> Text:
+def render_heading(title: str, note: str = "") -> Text:
     """Return the heading of a table; an empty table is shown as its heading only."""
     made = Text(title, style="bold")
     return made.append(f"  {note}", style="not bold dim") if note else made
@@ -121,10 +121,10 @@ class _FittingTable(Table):
         )
 
 
-def table(title: str, *columns: str, note: str = "") -> Table:
+def make_table(title: str, *columns: str, note: str = "") -> Table:
     """Return an empty table. Columns whose names begin with ``>`` are numbers and are aligned to the right."""
     made = _FittingTable(
-        title=heading(title, note),
+        title=render_heading(title, note),
         title_justify="left",
         box=box.SIMPLE_HEAD,
         header_style="dim",
@@ -146,20 +146,20 @@ def table(title: str, *columns: str, note: str = "") -> Table:
     return made
 
 
-def in_ascii(text: str) -> str:
+def to_ascii(text: str) -> str:
     """Return a text of the same width that has only ASCII characters."""
     return "".join(one if one.isascii() else "?" * cell_len(one) for one in text.translate(_ASCII))
 
 
-def bar(fraction: float | None, message: str = "") -> Text:
+def render_progress(fraction: float | None, message: str = "") -> Text:
     """Return a progress bar; if the progress is not known, the task's message or a dash."""
     if fraction is None:
         return Text(message or "-", style="" if message else "dim")
     fraction = min(max(fraction, 0.0), 1.0)
-    return progress.bar(fraction, _BAR_WIDTH, WORK).append(f" {fraction:>4.0%}")
+    return progress.bar(fraction, _BAR_WIDTH, BUSY_COLOUR).append(f" {fraction:>4.0%}")
 
 
-class Screen(Console):
+class SafeConsole(Console):
     """A console that escapes control characters in every text, and does not interpret markup such as ``[red]``.
 
     Line breaks are escaped, too. Otherwise the name of a task could add a forged line to the output. To print several

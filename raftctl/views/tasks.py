@@ -31,7 +31,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.placeholders import from_utf8
 from raftctl.views import data, failures, resources, style
-from raftctl.views.failure_groups import Failures, group, more_memory
+from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
 from raftd.errors import EVICTED
 from raftd.scheduler.state.resources import MIB, format_memory
@@ -39,21 +39,21 @@ from raftd.scheduler.state.resources import MIB, format_memory
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
 
-def width_of_owners(found: Sequence[Task | Job]) -> int:
+def measure_owners(found: Sequence[Task | Job]) -> int:
     """Return the width of the column for the owners in a list; 0 if there is only one owner."""
     owners = {one.owner for one in found}
     return 2 + max(map(len, ("OWNER", *owners))) if len(owners) > 1 else 0
 
 
-def header(read: ReadInfo | None, owner_width: int = 0) -> Group:
+def render_header(read: ReadInfo | None, owner_width: int = 0) -> Group:
     """Return the column names of the list of tasks. If the list is stale, a warning is above them."""
     columns = (*_COLUMNS, ("OWNER", owner_width))
     names = Text("".join(f"{name:<{width}}" for name, width in columns if width) + "TASK", style="dim")
-    stale = style.staleness(read)
+    stale = style.render_staleness(read)
     return Group(stale, names) if stale is not None else Group(names)
 
 
-def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
+def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     """Return a task as one line of at most `width` columns.
 
     The cells have fixed widths. So the first tasks can be printed before the others have been fetched.
@@ -64,14 +64,14 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         "paused" if task.paused and task.state in ("pending", "scheduled") else str(task.state),
         last.node if last is not None else "-",
         str(last.number) if last is not None else "-",
-        took(last, now) if last is not None else "-",
+        format_run_time(last, now) if last is not None else "-",
         ago(task.submitted_at_ms, now),
     )
     columns = list(zip(_COLUMNS, cells, strict=True))
     if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
         run = f", last {_run_with_state(task.schedule)}" if task.schedule.last_run else ""
         room = sum(column for _, column in _COLUMNS[2:])
-        columns[2:] = [(("", room), f"next {next_date(task)}{run}")]
+        columns[2:] = [(("", room), f"next {format_next_run(task)}{run}")]
     out = Text()
     for (name, column), cell in columns:
         out.append(
@@ -84,7 +84,7 @@ def line(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
     return out
 
 
-def next_date(task: Task) -> str:
+def format_next_run(task: Task) -> str:
     """Return the next date of a schedule in its zone; empty for other tasks, and if it has ended."""
     return (
         ""
@@ -99,7 +99,7 @@ def _submitter(task: Task) -> str:
     return f"{one.submitted_by} on {one.submitted_on}" if one is not None and one.submitted_on else ""
 
 
-def last_run(task: Task) -> str:
+def format_last_run(task: Task) -> str:
     """Return the last run of a schedule, how it has ended, and its date; empty if there is none."""
     one = task.schedule
     if one is None or one.last_run is None:
@@ -112,13 +112,13 @@ def _run_with_state(schedule: Schedule) -> str:
     return f"{schedule.last_run} {schedule.last_run_state or ''}".rstrip()
 
 
-def output_files(tasks: Sequence[Task], count: int = 0) -> str:
+def summarize_files(tasks: Sequence[Task], count: int = 0) -> str:
     """Return the number and the size of the files that tasks have returned: ``3 files (1.2 MiB)``."""
     sizes = [ref.size_bytes for task in tasks for ref in task.output_files.values()]
     return f"{count_of(count or len(sizes), 'file')} ({size(sum(sizes))})"
 
 
-def ending(task: Task) -> str:
+def format_outcome(task: Task) -> str:
     """Return how a task ended: ``t17 succeeded on n3 in 1.2s``."""
     last = task.last_attempt
     text = f"{task.task_id} {task.state}"
@@ -127,26 +127,26 @@ def ending(task: Task) -> str:
         if last.started_at_ms is not None and last.ended_at_ms is not None:
             text += f" in {format_duration(last.ended_at_ms - last.started_at_ms)}"
     if task.output_files:
-        text += f" and returned {output_files([task])}"
+        text += f" and returned {summarize_files([task])}"
     reason = printable(task.reason)
-    if option := more_memory([task]):
+    if option := suggest_mem_flag([task]):
         reason = reason.replace(option, f": raftctl retry {task.task_id}{option}")
     return f"{text}: {reason}" if reason else text
 
 
-def took(attempt: Attempt, now: int) -> str:
+def format_run_time(attempt: Attempt, now: int) -> str:
     """Return how long an attempt ran; while it runs, the time since it got its slot."""
     if attempt.outcome is AttemptOutcome.RUNNING:
         return between(attempt.started_at_ms or attempt.occupied_at_ms, now)
     return between(attempt.started_at_ms, attempt.ended_at_ms)
 
 
-def below_each_other(parts: Sequence[RenderableType]) -> Group:
+def stack(parts: Sequence[RenderableType]) -> Group:
     """Return the parts, separated by blank lines."""
     return Group(*[one for part in parts for one in (Text(), part)][1:])
 
 
-def detail(task: Task, now: int) -> Group:
+def render_task(task: Task, now: int) -> Group:
     """Return all details of a task."""
     # The table of attempts shortens reasons. This one can name killed processes, also if the task has succeeded.
     note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
@@ -156,7 +156,7 @@ def detail(task: Task, now: int) -> Group:
         ("kind", task.kind),
         _command(task),
         ("env", " ".join(task.env_names) or None),
-        ("state", style.state(str(task.state))),
+        ("state", style.colorize(str(task.state))),
         (
             "paused",
             f"until `raftctl resume {task.task_id}`" if task.paused and not task.state.terminal else None,
@@ -165,8 +165,8 @@ def detail(task: Task, now: int) -> Group:
         ("note", None if note in task.reason else note),
         ("retried as", task.replaced_by),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
-        ("next date", next_date(task) or None),
-        ("last run", last_run(task) or None),
+        ("next date", format_next_run(task) or None),
+        ("last run", format_last_run(task) or None),
         ("submitted by", _submitter(task) or None),
         ("run of", f"{task.schedule_id} for {iso(task.scheduled_at_ms)}" if task.schedule_id else None),
         ("priority", str(task.priority) if task.priority else None),
@@ -176,7 +176,7 @@ def detail(task: Task, now: int) -> Group:
         ("waits for", " ".join(_dependency(task, one) for one in task.waiting_for) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
-        ("needs", None if task.needs is None else resources.needs(task.needs)),
+        ("needs", None if task.needs is None else resources.format_requests(task.needs)),
         ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
         ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
         ("job", _job_words(task)),
@@ -196,13 +196,13 @@ def detail(task: Task, now: int) -> Group:
             _lines(f"{name}  {size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())),
         ),
     ]
-    stale = style.staleness(task.read)
-    return Group(*([stale] if stale is not None else []), _fields(fields), Text(), attempts(task, now))
+    stale = style.render_staleness(task.read)
+    return Group(*([stale] if stale is not None else []), _fields(fields), Text(), render_attempts(task, now))
 
 
-def attempts(task: Task, now: int) -> Table:
+def render_attempts(task: Task, now: int) -> Table:
     """Return a table with one line for each attempt."""
-    made = style.table(
+    made = style.make_table(
         "Attempts",
         ">#",
         "NODE",
@@ -220,8 +220,8 @@ def attempts(task: Task, now: int) -> Table:
             one.node,
             str(one.slot),
             str(one.fencing_token),
-            style.state(_outcome_word(one) if running else str(one.outcome)),
-            took(one, now),
+            style.colorize(_outcome_word(one) if running else str(one.outcome)),
+            format_run_time(one, now),
             one.reason,
         )
     return made
@@ -246,10 +246,10 @@ def _job_words(task: Task) -> str | None:
     return task.job_id if task.array_index is None else f"{task.job_id}, index {task.array_index}"
 
 
-def jobs(found: Sequence[Job], now: int) -> Table:
+def render_jobs(found: Sequence[Job], now: int) -> Table:
     """Return a table with one line for each job."""
-    owner = ["OWNER"] if width_of_owners(found) else []
-    made = style.table(
+    owner = ["OWNER"] if measure_owners(found) else []
+    made = style.make_table(
         "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK",
         note="" if found else "none",
     )  # fmt: skip
@@ -258,9 +258,9 @@ def jobs(found: Sequence[Job], now: int) -> Table:
         is_cancelled = one.stopping and one.cancelled > 0 and one.ended == one.total
         made.add_row(
             one.job_id,
-            style.state("paused" if one.paused else "cancelled")
+            style.colorize("paused" if one.paused else "cancelled")
             if is_cancelled or one.paused
-            else style.bar(one.ended / one.total if one.total else 1.0),
+            else style.render_progress(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
             ago(one.submitted_at_ms, now),
             *([one.owner or "-"] if owner else []),
@@ -269,7 +269,7 @@ def jobs(found: Sequence[Job], now: int) -> Table:
     return made
 
 
-def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType:
+def render_job(found: Job, now: int, failed: Sequence[FailureGroup] = ()) -> RenderableType:
     """Return the details of a job, with the reasons why its tasks have failed."""
     counts = Text()
     for word in ("pending", "running", "succeeded", "failed", "cancelled"):
@@ -287,11 +287,11 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
             _command(found),
             ("owner", found.owner or None),
             ("tasks", f"{found.total} ({span})" if span else str(found.total)),
-            ("progress", style.bar(found.ended / found.total if found.total else 1.0)),
+            ("progress", style.render_progress(found.ended / found.total if found.total else 1.0)),
             ("states", counts),
-            ("evicted", evicted(found) if found.evicted_count else None),
+            ("evicted", format_eviction(found) if found.evicted_count else None),
             ("paused", f"until `raftctl resume {found.job_id}`" if found.paused else None),
-            ("failures", _lines(failures.groups(failed))),
+            ("failures", _lines(failures.format_groups(failed))),
             ("max failures", str(found.max_failures) if found.max_failures else None),
             ("at once", f"at most {count_of(found.max_running, 'task')}" if found.max_running else None),
             ("submitted", _moment(found.submitted_at_ms, now)),
@@ -301,7 +301,7 @@ def job(found: Job, now: int, failed: Sequence[Failures] = ()) -> RenderableType
     )
 
 
-def evicted(found: Job) -> str:
+def format_eviction(found: Job) -> str:
     """Return how many results of a job are gone, and why."""
     return f"the results of {found.evicted_count} of {found.total} tasks were {EVICTED}"
 
@@ -366,7 +366,7 @@ def _lines(texts: Iterable[str]) -> Group | None:
 
 
 def _result(task: Task) -> str | None:
-    found = data.result(task.result)
+    found = data.dump_result(task.result)
     if found is None:
         return None
     if "digest" in found:
@@ -377,12 +377,12 @@ def _result(task: Task) -> str | None:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def explanation(found: Explanation) -> RenderableType:
+def render_explanation(found: Explanation) -> RenderableType:
     """Return the summary, what the task waits for, and a line for each node."""
     task = found.task
     head = Text(f"{task.task_id} ", style="bold")
-    head.append_text(style.state(str(task.state))).append(f"  {found.summary}")
-    stale = style.staleness(found.read)
+    head.append_text(style.colorize(str(task.state))).append(f"  {found.summary}")
+    stale = style.render_staleness(found.read)
     parts: list[RenderableType] = [
         *([stale] if stale is not None else []),
         head,
@@ -392,20 +392,22 @@ def explanation(found: Explanation) -> RenderableType:
         parts.append(Text())
         parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(found.waits, start=1)]
     if found.nodes:
-        table = style.table("Nodes", "NODE", "FITS", "NOW", "REASON")
+        table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")
         for one in found.nodes:
             table.add_row(one.node, _word(one.fits), _word(one.available), "; ".join(one.reasons))
         parts += [Text(), table]
     return Group(*parts)
 
 
-def explanations(found: Sequence[Explanation]) -> Group:
+def render_reasons(found: Sequence[Explanation]) -> Group:
     """Return each reason once, with the number of its tasks: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
     tasks = [replace(one.task, reason=_shared_reason(one)) for one in found]
-    stale = style.staleness(found[0].read)
+    stale = style.render_staleness(found[0].read)
     lines = [] if stale is None else [stale]
     for state in TaskState:
-        lines += map(Text, failures.groups(group(task for task in tasks if task.state is state)))
+        lines += map(
+            Text, failures.format_groups(group_failures(task for task in tasks if task.state is state))
+        )
     return Group(*lines)
 
 
@@ -425,9 +427,9 @@ def _word(holds: bool) -> Text:
     return Text("yes", style="green") if holds else Text("no", style="yellow")
 
 
-def blobs(found: Sequence[BlobStat]) -> Table:
+def render_blobs(found: Sequence[BlobStat]) -> Table:
     """Return a table with one line for each blob."""
-    made = style.table("Blobs", "DIGEST", ">SIZE", ">USED BY", "NODES", "NAMES")
+    made = style.make_table("Blobs", "DIGEST", ">SIZE", ">USED BY", "NODES", "NAMES")
     for blob in found:
         made.add_row(
             blob.blob.digest[:12],

@@ -12,7 +12,7 @@ from tests.raftctl.views.samples import task
 def grouped(*texts: str) -> list[tuple[int, str]]:
     """Return the size and the text of each group."""
     failed = [task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
-    return [(len(one.tasks), one.reason) for one in failure_groups.group(failed)]
+    return [(len(one.tasks), one.reason) for one in failure_groups.group_failures(failed)]
 
 
 def test_the_largest_group_is_first_and_has_its_tasks() -> None:
@@ -22,7 +22,7 @@ def test_the_largest_group_is_first_and_has_its_tasks() -> None:
         )
         for number in (1, 2, 3)
     ]
-    first, second = failure_groups.group(failed)
+    first, second = failure_groups.group_failures(failed)
     assert (first.reason, [one.task_id for one in first.tasks]) == (
         "ValueError: negative price",
         ["t1", "t3"],

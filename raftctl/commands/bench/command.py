@@ -23,7 +23,7 @@ from raftctl.commands.bench.measurements import MEASUREMENTS, Conditions, Figure
 from raftctl.commands.cluster.local import launching
 from raftctl.errors import CliError, UsageError
 from raftctl.views import style
-from raftctl.views.data import record
+from raftctl.views.data import dump_fields
 from raftd.errors import ExitCode
 
 app = CommandGroup()
@@ -177,15 +177,17 @@ def _row(name: str, what: str, figure: Figure) -> dict[str, Any]:
 def _conditions(found: Conditions, said: Sequence[Finding]) -> dict[str, Any]:
     """Return the state of the nodes before the measurements, and the findings, as data for JSON."""
     return {
-        **{key: _rounded(value) for key, value in record(found, fsync_ms="").items()},
+        **{key: _rounded(value) for key, value in dump_fields(found, fsync_ms="").items()},
         "fsync_ms": {name: _rounded(value) for name, value in found.fsync_ms.items()},
-        "findings": [record(one, try_="try") for one in said],
+        "findings": [dump_fields(one, try_="try") for one in said],
     }
 
 
 def _page(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
     """Return the table of the measurements, and what they mean."""
-    table = style.table("Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_places(value))
+    table = style.make_table(
+        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_places(value)
+    )
     for one in value["measurements"]:
         table.add_row(
             Text(one["name"], style="bold"),

@@ -255,7 +255,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
     found = await client.admin.invitations()
 
     def draw() -> Any:
-        table = views.style.table("Invitations", "NAME", "ROLE", "ENDS IN", "WORKERS")
+        table = views.style.make_table("Invitations", "NAME", "ROLE", "ENDS IN", "WORKERS")
         for one in found:
             left = "never" if one.left_ms is None else format_duration(one.left_ms)
             table.add_row(

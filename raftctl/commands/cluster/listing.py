@@ -27,13 +27,13 @@ async def list_(options: GlobalOptions) -> None:
     rows = await asyncio.gather(*map(_list_row, cluster_names()))
 
     def draw() -> Any:
-        table = views.style.table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
+        table = views.style.make_table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
             notes = ["in use"] * row["in_use"] + ["old version"] * row["old_version"]
             table.add_row(
                 row["name"],
-                views.style.state(row["state"]),
+                views.style.colorize(row["state"]),
                 count,
                 str(row["running"]),
                 row["created_at"],

@@ -77,7 +77,9 @@ async def dashboard(
     actions = {} if record is None else _node_actions(options, can_cut=record.options.fault_injection)
     is_slow = record is not None and record.options.slow
     pages = Dashboard(client, client.heading or client.title, actions, is_slow=is_slow)
-    await serve_page(options, port, partial(pages.app, url=url), before_token="/#", opens=open_, url=url)
+    await serve_page(
+        options, port, partial(pages.create_app, url=url), before_token="/#", opens=open_, url=url
+    )
 
 
 def _as_browsers_write(url: str) -> str:

@@ -20,7 +20,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.recording import read_messages, write_messages
-from raftctl.dashboard.standalone import recorded_page
+from raftctl.dashboard.standalone import build_replay_html
 from raftctl.errors import UsageError, naming_file
 
 app = CommandGroup()
@@ -104,13 +104,13 @@ async def replay(
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
-        page = recorded_page(messages)
+        page = build_replay_html(messages)
         with naming_file(html), _create(html) as written:
             size_bytes = written.write(page.encode())
         _print_complete(options, html, size_bytes)
         return
     check_packages()
-    from raftctl.dashboard.server import recording_app  # needs the packages that were just checked
+    from raftctl.dashboard.server import create_replay_app  # needs the packages that were just checked
 
-    page = recorded_page(messages)
-    await serve_page(options, port, partial(recording_app, page), before_token="/page/", opens=open_)
+    page = build_replay_html(messages)
+    await serve_page(options, port, partial(create_replay_app, page), before_token="/page/", opens=open_)

@@ -29,7 +29,9 @@ async def list_(options: GlobalOptions, client: AsyncClient) -> None:
     """
     view, rows = await _look(options, client)
     wide = options.format is OutputFormat.WIDE
-    output.emit(options, list(rows.values()), rows, lambda: views.nodes.table(rows.values(), view, wide=wide))
+    output.emit(
+        options, list(rows.values()), rows, lambda: views.nodes.render_table(rows.values(), view, wide=wide)
+    )
 
 
 @app.command()
@@ -44,7 +46,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
     name = await named(client, node)
     if name not in rows:
         raise CliError(f"there is no node {name!r}", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
-    output.emit(options, rows[name], [name], lambda: views.nodes.detail(rows[name]))
+    output.emit(options, rows[name], [name], lambda: views.nodes.format_details(rows[name]))
 
 
 async def _look(
@@ -60,7 +62,7 @@ async def _look(
         if directory is None:
             raise
         view = None
-    return view, views.nodes.rows(view, directory)
+    return view, views.nodes.build_rows(view, directory)
 
 
 app.include(members.app, processes.app, eligibility.app, logs.app)

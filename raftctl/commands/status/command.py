@@ -54,12 +54,12 @@ async def status(
         details = await read_details(client, view.status, details)
     output.emit(
         options,
-        views.data.status(view, name),
+        views.data.dump_status(view, name),
         [row.name for row in view.status.nodes],
-        lambda: views.status.page(
+        lambda: views.status.render_status(
             view, name, now_ms(view.status.read), details, columns=output.width_for_lines()
         ),
-        brief=lambda: views.status.summary(view, name),
+        brief=lambda: views.status.render_summary(view, name),
     )
     if check and view.degraded:
         raise typer.Exit(ExitCode.DEGRADED)

@@ -7,7 +7,7 @@ import asyncio
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import NotFound, Unavailable
 from raftctl.client.models import Explanation, Status, now_ms
-from raftctl.views.status import Details, single_count
+from raftctl.views.status import Details, count_standalone
 
 TIMEOUT_S = 2.0
 FRESH_MS = 2_000
@@ -32,14 +32,14 @@ async def read_details(client: AsyncClient, status: Status, before: Details) -> 
             return ()
 
     job_ids = [row.job_id for row in status.jobs if not row.running and not row.paused]
-    job_ids += [""] * (single_count(status) != 0)
+    job_ids += [""] * (count_standalone(status) != 0)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             needs = {}
             if status.needs_memory or status.needs_gpus:
                 running = client.tasks(states="running", limit=MAX_RUNNING)
                 needs = {task.task_id: task.needs async for task in running if task.needs}
-            me = before.me or (await client.whoami()).owner
+            me = before.user or (await client.whoami()).owner
             return Details(me, {job_id: await explained(job_id) for job_id in job_ids}, needs)
     except (TimeoutError, Unavailable):
         return before

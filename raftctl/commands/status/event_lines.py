@@ -21,14 +21,14 @@ def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
     console = None if options.machine else output.console()
     for event in events:
         if console is None:
-            output.json_line(data.raft_event(event))
+            output.json_line(data.dump_raft_event(event))
         else:
-            console.print(raft_events.line(event), soft_wrap=True)
+            console.print(raft_events.render_event(event), soft_wrap=True)
 
 
-def say_what_is_missing(options: GlobalOptions, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
+def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
     """Say on stderr which nodes do not answer, and which events are not known any more."""
-    for note in raft_events.notes(update, shown):
+    for note in raft_events.describe_gaps(update, shown):
         output.say(options, note)
 
 
@@ -107,6 +107,6 @@ class EventPrinter:
         elif isinstance(one, RaftEvent):
             print_events(self._options, (one,))
         elif self._options.machine:
-            output.json_line(data.change(one))
+            output.json_line(data.dump_change(one))
         else:
-            output.console().print(status.line(one), soft_wrap=True)
+            output.console().print(status.render_change(one), soft_wrap=True)

@@ -15,7 +15,7 @@ from raftctl.cli.runner import stop_when_stdout_closes, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
-from raftctl.commands.status.event_lines import EventPrinter, print_events, say_what_is_missing
+from raftctl.commands.status.event_lines import EventPrinter, print_events, warn_about_gaps
 
 app = CommandGroup()
 
@@ -69,7 +69,7 @@ async def events(
     answer_s = options.timeout_s(timeouts.NODE_ANSWERS_S)
     async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
         first = await anext(updates)
-        say_what_is_missing(options, first, first.events)
+        warn_about_gaps(options, first, first.events)
         printer.earlier = deque(first.events)
         await printer.show_changes(1, last)
         printer.show_earlier()
@@ -78,5 +78,5 @@ async def events(
             async with stop_when_stdout_closes(), task_group() as group:
                 group.create_task(printer.show_changes(last + 1, 0))
                 async for update in updates:
-                    say_what_is_missing(options, update, ())
+                    warn_about_gaps(options, update, ())
                     print_events(options, update.events)

@@ -24,11 +24,11 @@ from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.commands.status.details import read_details
-from raftctl.commands.status.terminal import Picture
+from raftctl.commands.status.terminal import AlternateScreen
 from raftctl.views import data
 from raftctl.views import status as views
 from raftctl.views.history import History
-from raftctl.views.screen import screen
+from raftctl.views.screen import render_screen
 
 LOOK_EVERY_S = 1.0
 LOOK_PAUSE_S = 0.5
@@ -52,16 +52,16 @@ class _Watched:
     led: str | None = None
     has_changed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def take_view(self, view: ClusterView) -> list[Text]:
+    def record_view(self, view: ClusterView) -> list[Text]:
         """Store a new status. Return a line for each change of the leader, the voters and the cut connections."""
         before = self.view
         self.view, self.viewed_ms, self.problem = view, now_ms(), None
         texts = []
         if before is not None:
             texts = [self._about_leader(before, view), _about_voters(before, view)]
-            texts += [_about_cuts(view)] * (views.partition(before) != views.partition(view))
+            texts += [_about_cuts(view)] * (views.format_partition(before) != views.format_partition(view))
         self.led = view.status.leader or self.led
-        return [views.note(text, self.viewed_ms) for text in texts if text]
+        return [views.render_notice(text, self.viewed_ms) for text in texts if text]
 
     def _about_leader(self, before: ClusterView, view: ClusterView) -> str:
         was, now = before.status.leader, view.status.leader
@@ -83,7 +83,7 @@ def _about_voters(before: ClusterView, view: ClusterView) -> str:
 
 def _about_cuts(view: ClusterView) -> str:
     """Return which nodes cannot reach each other, as a line for pipes and files."""
-    return views.partition(view) or "healed: every node can reach every other"
+    return views.format_partition(view) or "healed: every node can reach every other"
 
 
 async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
@@ -95,7 +95,7 @@ async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bo
         if options.machine:
             display = _Documents(watched)
         elif output.interactive():
-            display = _Picture(watched, client, stack.enter_context(Picture()))
+            display = _Picture(watched, client, stack.enter_context(AlternateScreen()))
         else:
             display = _Lines(watched)
         async with (
@@ -123,7 +123,7 @@ async def _poll_status(client: AsyncClient, watched: _Watched, display: _Display
             watched.problem = error.message
             await display.seen([])
         else:
-            await display.seen(watched.take_view(view))
+            await display.seen(watched.record_view(view))
         pause_s = LOOK_PAUSE_S - (loop.time() - asked_at)
         await asyncio.sleep(max(pause_s, 0))
         try:
@@ -157,11 +157,13 @@ class _Lines(_Display):
         self._problem: str | None = None
 
     def changed(self, batch: WatchBatch) -> None:
-        self._print([views.line(change) for change in batch.changes])
+        self._print([views.render_change(change) for change in batch.changes])
         if batch.interruption is not None:
-            self._print([views.note(f"{batch.interruption}: connecting to another node", now_ms())])
+            self._print([views.render_notice(f"{batch.interruption}: connecting to another node", now_ms())])
         if batch.gap:
-            self._print([views.note("some changes are missing: the cluster no longer keeps them", now_ms())])
+            self._print(
+                [views.render_notice("some changes are missing: the cluster no longer keeps them", now_ms())]
+            )
 
     def _print(self, lines: list[Text]) -> None:
         for line in lines:
@@ -170,13 +172,13 @@ class _Lines(_Display):
     async def seen(self, lines: list[Text]) -> None:
         if self._watched.view is not None and not self._begun:
             self._begun = True
-            self._print([views.summary(self._watched.view, self._watched.cluster)])
-            if cut := views.partition(self._watched.view):
-                self._print([views.note(cut, now_ms())])
+            self._print([views.render_summary(self._watched.view, self._watched.cluster)])
+            if cut := views.format_partition(self._watched.view):
+                self._print([views.render_notice(cut, now_ms())])
         if self._watched.problem != self._problem:
             self._problem = self._watched.problem
             if self._problem is not None:
-                self._print([views.note(self._problem, now_ms())])
+                self._print([views.render_notice(self._problem, now_ms())])
         self._print(lines)
 
 
@@ -194,12 +196,12 @@ class _Documents(_Display):
     async def seen(self, lines: list[Text]) -> None:
         if self._watched.view is None or self._watched.problem is not None:
             return
-        document = data.status(self._watched.view, self._watched.cluster)
+        document = data.dump_status(self._watched.view, self._watched.cluster)
         shape = _without_clocks(document)
         if shape == self._before and not self._unseen:
             return
         self._before = shape
-        document["changes"] = [data.change(one) for one in self._unseen]
+        document["changes"] = [data.dump_change(one) for one in self._unseen]
         self._unseen.clear()
         output.json_line(document)
 
@@ -217,7 +219,7 @@ def _without_clocks(document: dict[str, Any]) -> dict[str, Any]:
 class _Picture(_Display):
     """Draws the status on a terminal, always in the same place. Elapsed times also advance between two answers."""
 
-    def __init__(self, watched: _Watched, client: AsyncClient, picture: Picture) -> None:
+    def __init__(self, watched: _Watched, client: AsyncClient, picture: AlternateScreen) -> None:
         self._watched = watched
         self._client = client
         self._picture = picture
@@ -228,13 +230,13 @@ class _Picture(_Display):
     def changed(self, batch: WatchBatch) -> None:
         now = now_ms()
         if batch.gap:
-            self._history.take_gap(now)
+            self._history.record_gap(now)
         for change in batch.changes:
-            self._history.take_change(change, now)
+            self._history.record_change(change, now)
 
     async def seen(self, lines: list[Text]) -> None:
         if (view := self._watched.view) is not None and self._watched.problem is None:
-            self._history.take_view(view, now_ms())
+            self._history.record_view(view, now_ms())
             self._details = await read_details(self._client, view.status, self._details)
         self._draw()
 
@@ -268,5 +270,5 @@ class _Picture(_Display):
             self._history.widths.clear()
         shown = (watched.view, self._details, self._history, watched.cluster, size, now)
         self._picture.show(
-            Group(*screen(*shown, since_ms=max(0, now - watched.viewed_ms), problem=watched.problem))
+            Group(*render_screen(*shown, since_ms=max(0, now - watched.viewed_ms), problem=watched.problem))
         )

@@ -14,7 +14,7 @@ from typing import Self
 from rich.console import RenderableType
 
 from raftctl.cli import output
-from raftctl.views.style import in_ascii
+from raftctl.views.style import to_ascii
 
 
 def _has_keyboard() -> bool:
@@ -25,7 +25,7 @@ def _has_keyboard() -> bool:
         return os.isatty(0)
 
 
-class Picture:
+class AlternateScreen:
     """A picture that fills the terminal and is drawn again and again, until the ``with`` block ends.
 
     Only lines that have changed are written, so that nothing flickers. Afterwards, the terminal is as it was.
@@ -70,7 +70,7 @@ class Picture:
         lines = capture.get().splitlines()[: size[1]]
         # With LC_ALL=C, Python writes UTF-8 although the terminal may not understand it.
         if not all(one.lower().startswith("utf") for one in (self.console.encoding, locale.getencoding())):
-            lines = list(map(in_ascii, lines))
+            lines = list(map(to_ascii, lines))
         lines += [""] * (size[1] - len(lines))
         before = self._lines if size == self._size else []
         changed = [

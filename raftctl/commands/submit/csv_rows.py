@@ -55,7 +55,7 @@ def read_table(
             raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
     # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
-    listed = views.data.COLUMNS
+    listed = views.data.CSV_COLUMNS
     own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
     kept = used.union(valid if len(names) <= _KEPT_COLUMNS else [name for name in valid if name in own][:1])
     places = {name: header.index(name) for name in names if name in kept}

@@ -112,7 +112,7 @@ class AttachedProgram:
             if status != ExitCode.INTERRUPTED:
                 transcript.check_end(task)
         if is_special:
-            output.print_error(views.tasks.ending(task), title="error:")
+            output.print_error(views.tasks.format_outcome(task), title="error:")
         return status
 
     async def _react(self, watch: TaskWatch, signals: asyncio.Queue[int]) -> None:

@@ -75,9 +75,9 @@ async def submit_and_wait(
         if options.machine and not isinstance(
             work, list
         ):  # also if the wait has failed: the caller needs the id
-            value = views.data.accepted(accepted[0])
+            value = views.data.dump_accepted(accepted[0])
             for one in ended:
-                value |= views.data.job(one) if isinstance(one, Job) else views.data.task(one)
+                value |= views.data.dump_job(one) if isinstance(one, Job) else views.data.dump_task(one)
             output.emit(options, value, ids, lambda: f"submitted {ids[0]}")
     if isinstance(work, list):
         await emit_tasks(options, client, ended)
@@ -167,7 +167,7 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
     """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
     ids, values = (
         _ids(accepted),
-        [views.data.accepted(one) for one in accepted] if options.machine else [None],
+        [views.data.dump_accepted(one) for one in accepted] if options.machine else [None],
     )
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows

@@ -80,7 +80,7 @@ def show_affected(
     replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
     output.emit(
         options,
-        output.one_or_all([views.data.affected(reply, count) for reply in replies]),
+        output.one_or_all([views.data.dump_affected(reply, count) for reply in replies]),
         [reply.id for reply in replies if reply.error is None],
         lambda: "\n".join(line(reply) for reply in replies if reply.error is None),
     )

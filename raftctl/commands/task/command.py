@@ -116,9 +116,9 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     tasks = await read_tasks(client, task_ids, stale=stale)
     output.emit(
         options,
-        output.one_or_all([views.data.task(task) for task in tasks]),
+        output.one_or_all([views.data.dump_task(task) for task in tasks]),
         [task.task_id for task in tasks],
-        lambda: views.tasks.below_each_other([views.tasks.detail(task, now_ms(task.read)) for task in tasks]),
+        lambda: views.tasks.stack([views.tasks.render_task(task, now_ms(task.read)) for task in tasks]),
     )
     refuse_missing(task_ids, tasks)
 
@@ -198,14 +198,16 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     is_many = len(task_ids) > len(ids)
     output.emit(
         options,
-        output.one_or_all([views.data.explanation(one) for one in found]),
+        output.one_or_all([views.data.dump_explanation(one) for one in found]),
         dict.fromkeys(node.node for one in found for node in one.nodes if node.available),
         lambda: (
-            views.tasks.explanations(found)
+            views.tasks.render_reasons(found)
             if is_many
-            else views.tasks.below_each_other([views.tasks.explanation(one) for one in found])
+            else views.tasks.stack([views.tasks.render_explanation(one) for one in found])
         ),
-        brief=lambda: views.tasks.explanations(found) if is_many else "\n".join(one.summary for one in found),
+        brief=lambda: (
+            views.tasks.render_reasons(found) if is_many else "\n".join(one.summary for one in found)
+        ),
     )
     if not is_many:
         refuse_missing(task_ids, tasks)
@@ -254,7 +256,7 @@ async def retry(
                 options,
                 output.one_or_all(
                     [
-                        views.data.accepted(new) | {"retry_of": old, "revived": list(new.revived)}
+                        views.data.dump_accepted(new) | {"retry_of": old, "revived": list(new.revived)}
                         for old, new in accepted.items()
                     ]
                 ),

@@ -46,9 +46,9 @@ async def list_(
     jobs = [job async for job in newest][::-1]
     output.emit(
         options,
-        [views.data.job(job) for job in jobs],
+        [views.data.dump_job(job) for job in jobs],
         [job.job_id for job in jobs],
-        lambda: views.tasks.jobs(jobs, now_ms(jobs[0].read if jobs else None)),
+        lambda: views.tasks.render_jobs(jobs, now_ms(jobs[0].read if jobs else None)),
     )
 
 
@@ -74,20 +74,20 @@ async def _emit(
     details: list[Any] = []
     for one in found:
         if isinstance(one, Task):
-            values.append(views.data.task(one))
-            details.append(views.tasks.detail(one, now_ms(one.read)))
+            values.append(views.data.dump_task(one))
+            details.append(views.tasks.render_task(one, now_ms(one.read)))
         else:
             failures = await failures_of(client, one)
             values.append(
-                views.data.job(one)
+                views.data.dump_job(one)
                 | {
                     "args": list(one.args),
                     "evicted_count": one.evicted_count,
-                    "failures": [views.data.failures(why) for why in failures],
+                    "failures": [views.data.dump_failures(why) for why in failures],
                 }
             )
-            details.append(views.tasks.job(one, now_ms(one.read), failures))
-    output.emit(options, output.one_or_all(values), ids, lambda: views.tasks.below_each_other(details))
+            details.append(views.tasks.render_job(one, now_ms(one.read), failures))
+    output.emit(options, output.one_or_all(values), ids, lambda: views.tasks.stack(details))
 
 
 @app.command()

@@ -90,7 +90,7 @@ async def print_for_programs(options: GlobalOptions, tasks: AsyncIterator[Task])
     CSV is printed at the end, because its header needs the names of all values.
     """
     if options.format is OutputFormat.CSV:
-        _print_csv([views.data.row(task) async for task in tasks])
+        _print_csv([views.data.dump_csv_row(task) async for task in tasks])
         return
     if options.format is not OutputFormat.JSON:
         async for task in tasks:
@@ -98,13 +98,13 @@ async def print_for_programs(options: GlobalOptions, tasks: AsyncIterator[Task])
         return
     is_first = True
     async for task in tasks:
-        output.write_data(("[\n" if is_first else ",\n") + to_json(views.data.task(task)))
+        output.write_data(("[\n" if is_first else ",\n") + to_json(views.data.dump_task(task)))
         is_first = False
     output.write_data("[]\n" if is_first else "\n]\n")
 
 
 def _print_csv(rows: Sequence[dict[str, object]]) -> None:
-    names = list(dict.fromkeys([*views.data.COLUMNS, *(name for row in rows for name in row)]))
+    names = list(dict.fromkeys([*views.data.CSV_COLUMNS, *(name for row in rows for name in row)]))
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for cells in (names, *(map(row.get, names) for row in rows)):
@@ -128,14 +128,14 @@ async def print_for_people(
         return
     tasks, read = found[-limit:], found[0].read
     console, width = output.console(), output.width_for_lines()
-    owner_width = views.tasks.width_of_owners(tasks)
+    owner_width = views.tasks.measure_owners(tasks)
     if selection.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
-        if (warning := views.style.staleness(read)) is not None:
+        if (warning := views.style.render_staleness(read)) is not None:
             console.print(warning)
-        lines = list(views.failures.rows(tasks, width, owner_width))
+        lines = list(views.failures.render_rows(tasks, width, owner_width))
     else:
-        console.print(views.tasks.header(read, owner_width), soft_wrap=True)
-        lines = [views.tasks.line(task, now_ms(read), width, owner_width) for task in tasks]
+        console.print(views.tasks.render_header(read, owner_width), soft_wrap=True)
+        lines = [views.tasks.render_row(task, now_ms(read), width, owner_width) for task in tasks]
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(found) > limit:

@@ -36,7 +36,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
     async for task, content in read_each(wanted, client.result):
         with interrupts.raising():  # the program that reads stdout may be slow
             if options.machine:
-                results[task.task_id] = views.data.result(TaskResult(inline=content, blob=None))
+                results[task.task_id] = views.data.dump_result(TaskResult(inline=content, blob=None))
             elif (file := options.output_file) is not None:
                 with naming_file(file):
                     _write_result(content, file)

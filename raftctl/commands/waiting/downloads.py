@@ -147,4 +147,4 @@ class Downloads:
         counts = Counter(task_id for path, task_id in self._writers.items() if path not in self._kept)
         count = sum(counts[task.task_id] for task in self._saved)
         saved = [] if self._kept and not count else self._saved
-        return f"wrote {views.tasks.output_files(saved, count)} to {place}"
+        return f"wrote {views.tasks.summarize_files(saved, count)} to {place}"

@@ -73,7 +73,7 @@ def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
 def warn_evicted(job: Job) -> None:
     """Warn if results of a job are gone, even with ``-q``."""
     if job.evicted_count:
-        output.print_error(f"warning: {job.job_id}: {views.tasks.evicted(job)}")
+        output.print_error(f"warning: {job.job_id}: {views.tasks.format_eviction(job)}")
 
 
 def note_dates(options: GlobalOptions, submitted: Iterable[tuple[Submission, str]]) -> None:
@@ -125,7 +125,7 @@ async def note_problems(
         return
     for explanation in found:
         if explanation.task.state is TaskState.CANCELLED and not waits:
-            output.say(options, f"note: {views.tasks.ending(explanation.task)}")
+            output.say(options, f"note: {views.tasks.format_outcome(explanation.task)}")
         elif explanation.task.paused or (
             explanation.nodes and not any(one.fits for one in explanation.nodes)
         ):
@@ -145,7 +145,7 @@ async def say_why_waiting(
     with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
         async with asyncio.timeout(EXPLAIN_S):
             nodes = [node for node in (await client.status()).nodes if node.health == "up"]
-    too_large = resources.too_large(found.task, nodes)
+    too_large = resources.explain_oversize(found.task, nodes)
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
     why = f" ({printable(too_large or ', '.join(common))})" if too_large or common else ""
     output.say(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")

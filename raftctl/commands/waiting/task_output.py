@@ -201,7 +201,7 @@ def _print_with_reason(
         heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
         is_complete = _print_chunks(options, last_lines(found, tail), heading)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
-        output.say(options, views.tasks.ending(task))
+        output.say(options, views.tasks.format_outcome(task))
     return is_complete
 
 

@@ -188,7 +188,9 @@ class Transcript:
                 self._problem = f"it {shorter}"
         if not self._problem:
             return
-        message = f"{views.tasks.ending(task)}, but stdout does not have its whole output: {self._problem}"
+        message = (
+            f"{views.tasks.format_outcome(task)}, but stdout does not have its whole output: {self._problem}"
+        )
         if self._copy is not None:
             with suppress(OSError):
                 os.link(self._copy.name, kept := f"{self._copy.name}.stdout")

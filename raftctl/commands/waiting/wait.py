@@ -28,7 +28,7 @@ from raftctl.commands.waiting.messages import (
 )
 from raftctl.commands.waiting.progress import showing_progress
 from raftctl.commands.waiting.task_output import print_when_ended, refuse_incomplete
-from raftctl.views.failure_groups import Failures, group, more_memory
+from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
 JOBS_AT_ONCE = 16
@@ -151,7 +151,7 @@ async def _watch(
     def end_task(task: Task) -> None:
         ended[task.task_id] = task
         if not is_silent:
-            output.show(views.tasks.ending(task))
+            output.show(views.tasks.format_outcome(task))
 
     async def watch_job(job_id: str) -> None:
         async with streams:  # the cluster sends only the end of the job, and nothing about its tasks
@@ -186,7 +186,7 @@ async def _follow(
             async with watching(options, client, ident) as watch:
                 ended[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_end(task)
-        output.say(options, views.tasks.ending(task))
+        output.say(options, views.tasks.format_outcome(task))
         return
     async with showing_progress(options, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
@@ -209,7 +209,7 @@ async def _summarize(
     failures = []
     try:
         failures = await failures_of(client, job)
-        for line in views.failures.groups(failures):
+        for line in views.failures.format_groups(failures):
             show(line)
     except RaftdError as error:  # the job has ended in any case
         output.say(options, f"the reasons of the failures cannot be read: {error.message}")
@@ -217,7 +217,7 @@ async def _summarize(
         failed = [task for one in failures for task in one.tasks]
         # A graph cannot be retried as a whole.
         what = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.say(options, f"to run the failed tasks again: raftctl retry {what}{more_memory(failed)}")
+        output.say(options, f"to run the failed tasks again: raftctl retry {what}{suggest_mem_flag(failed)}")
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
@@ -232,12 +232,12 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         output.say(options, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
 
 
-async def failures_of(client: AsyncClient, job: Job) -> list[Failures]:
+async def failures_of(client: AsyncClient, job: Job) -> list[FailureGroup]:
     """Return the failed tasks of a job, grouped by their reasons."""
     if not job.failed:
         return []
     failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES)
-    return group([task async for task in failed])
+    return group_failures([task async for task in failed])
 
 
 async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
@@ -259,7 +259,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequenc
             )
         tasks |= {task.task_id: task for task in sorted(found, key=lambda task: task.array_index or 0)}
     output.emit(
-        options, output.one_or_all([views.data.task(task) for task in tasks.values()]), tasks, lambda: ""
+        options, output.one_or_all([views.data.dump_task(task) for task in tasks.values()]), tasks, lambda: ""
     )
     if incomplete:
         exit_if_failed(ended)

@@ -3,7 +3,7 @@
 import pytest
 
 from raftctl import Client
-from raftctl.dashboard.state import cluster_state
+from raftctl.dashboard.state import dump_state
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -26,7 +26,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
     for line in (["needs", "--mem 2G --gpus 0.5 --limit db=2"], ["gpus", "2"], ["grace", "2m00s"]):
         assert line in [[word.strip() for word in one] for one in lines]
     with Client() as client:
-        page = cluster_state(client.status(), (), {}, client.whoami())
+        page = dump_state(client.status(), (), {}, client.whoami())
     assert page["free"] == page["nodes"][0]["free"] == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
     shell("node", "label", "n1", "mem=1G", "gpus=")
     assert free() == ["n1", "1", "0M/1G", "0/0"]

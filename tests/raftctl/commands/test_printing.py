@@ -13,7 +13,7 @@ from rich.console import Group
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskNotFound, Unauthenticated
-from raftctl.commands.status.terminal import Picture
+from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.commands.conftest import Ran, Shell
@@ -161,7 +161,7 @@ def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPat
 
 def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
-    with on_terminal(monkeypatch) as terminal, Picture() as picture:
+    with on_terminal(monkeypatch) as terminal, AlternateScreen() as picture:
         picture.show(Group("leader n1", "3 pending"))
         wait_until(lambda: "3 pending" in terminal.text(), 10, "the first picture")
         before = len(terminal.text())

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftctl.client.nodes import RaftEvent
-from raftctl.dashboard.elections import RULES, STEPS_KEPT, elections
+from raftctl.dashboard.elections import MAX_STEPS, RULES, find_elections
 from raftd.monitoring.raft_events import RaftEventKind
 
 SENTENCES = {
@@ -96,7 +96,7 @@ def recorded(name: str) -> list[RaftEvent]:
 
 @pytest.mark.parametrize("name", SENTENCES)
 def test_an_election_is_told_step_by_step(name: str) -> None:
-    *earlier, last = elections(recorded(name))
+    *earlier, last = find_elections(recorded(name))
     assert [step.sentence for step in last.steps] == [
         line.strip() for line in SENTENCES[name].strip().splitlines()
     ]
@@ -108,7 +108,7 @@ def test_an_election_is_told_step_by_step(name: str) -> None:
 def test_an_election_can_be_read_while_it_goes_on() -> None:
     events = recorded("killed_leader")
     won = next(position for position, event in enumerate(events) if event.event == "leads")
-    last = elections(events[:won])[-1]
+    last = find_elections(events[:won])[-1]
     assert (last.leader, last.term) == (None, 3)
     assert last.steps[-1].sentence == "n2, n3 and n4 vote for n5."
 
@@ -117,7 +117,7 @@ def test_a_node_that_is_cut_off_begins_no_election() -> None:
     events = recorded("later_term")
     healed = next(position for position, event in enumerate(events) if event.event == "healed")
     assert events[healed - 1].event == "asks_for_pre_votes"
-    assert [one.leader for one in elections(events[:healed])] == ["n3"]
+    assert [one.leader for one in find_elections(events[:healed])] == ["n3"]
 
 
 def test_each_rule_is_about_an_event_that_nodes_record() -> None:
@@ -135,6 +135,6 @@ def test_an_election_that_goes_on_for_hours_has_few_steps() -> None:
             RaftEvent("n2", start, 1, start * 5_000, 5, "started", (), 0, ""),
             RaftEvent("n2", start, 2, start * 5_000 + 900, 6, "asks_for_pre_votes", (), 0, ""),
         ]
-    last = elections(events)[-1]
-    assert (last.leader, len(last.steps)) == (None, STEPS_KEPT)
+    last = find_elections(events)[-1]
+    assert (last.leader, len(last.steps)) == (None, MAX_STEPS)
     assert (last.steps[0].event, last.steps[-1].at_ms) == ("peer_ended", events[-1].at_ms)

@@ -122,7 +122,7 @@ async def feed_of(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callabl
 async def test_later_jobs_do_not_hide_an_unfinished_one(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "JOBS_SHOWN", 1)
+    monkeypatch.setattr(feeds, "MAX_JOBS", 1)
     cluster.submit(2, ArraySpec(0, 0))
     cluster.end("t2")
     async with feed_of(cluster) as (_, open_page):
@@ -133,7 +133,7 @@ async def test_later_jobs_do_not_hide_an_unfinished_one(
 async def test_the_connection_of_an_idle_page_is_not_silent(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "ALIVE_S", 0.01)
+    monkeypatch.setattr(feeds, "KEEPALIVE_S", 0.01)
     async with (
         feed_of(cluster) as (feed, _),
         asyncio.timeout(TIMEOUT_S),
@@ -227,7 +227,7 @@ async def test_pages_get_everything_again_if_changes_are_missing(cluster: Thread
 async def test_attempts_of_deleted_tasks_are_forgotten(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "ATTEMPTS_KEPT", 3)
+    monkeypatch.setattr(feeds, "MAX_ATTEMPTS", 3)
     async with feed_of(cluster) as (_, open_page):
         page = open_page()
         await page.read_starts(2)
@@ -243,8 +243,8 @@ async def test_attempts_of_deleted_tasks_are_forgotten(
 async def test_a_page_that_does_not_read_gets_everything_later(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
-    monkeypatch.setattr(feeds, "COLLECT_S", 0.0)
+    monkeypatch.setattr(feeds, "MAX_BACKLOG", 2)
+    monkeypatch.setattr(feeds, "BATCH_DELAY_S", 0.0)
     async with feed_of(cluster) as (_, open_page):
         reads, waits = open_page(), open_page()
         await reads.read_starts(2)
@@ -260,8 +260,10 @@ async def test_a_page_that_does_not_read_gets_everything_later(
 async def test_a_page_that_does_not_read_takes_no_names_from_the_others(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "MESSAGES_WAITING", 2)
-    monkeypatch.setattr(feeds, "COLLECT_S", 2 * TIMEOUT_S)  # only the other page's new start sends the row
+    monkeypatch.setattr(feeds, "MAX_BACKLOG", 2)
+    monkeypatch.setattr(
+        feeds, "BATCH_DELAY_S", 2 * TIMEOUT_S
+    )  # only the other page's new start sends the row
     async with feed_of(cluster) as (_, open_page):
         reads, waits = open_page(), open_page()
         await reads.read_starts(2)

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from raftctl.dashboard.recording import read_messages, write_messages
-from raftctl.dashboard.server import recording_app
-from raftctl.dashboard.standalone import PAGE, SOURCES, joined_modules, recorded_page
+from raftctl.dashboard.server import create_replay_app
+from raftctl.dashboard.standalone import MODULE_OVERRIDES, STATIC_DIR, build_replay_html, bundle_modules
 from tests.raftctl.dashboard.test_feed import Page, feed_of, submit
 from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -104,7 +104,7 @@ async def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> Non
 def test_the_page_of_a_recording_is_one_file_without_requests() -> None:
     text = "</script><script>alert(1)</script>"
     message = json.dumps({"type": "everything", "texts": [text]}).encode() + b"\n"
-    page = recorded_page([message])
+    page = build_replay_html([message])
     assert text not in page
     embedded = re.findall(r'id="recording">([^<]*)</script>', page)
     assert [gzip.decompress(b64decode(one)) for one in embedded] == [message]
@@ -114,15 +114,15 @@ def test_the_page_of_a_recording_is_one_file_without_requests() -> None:
 
 def test_a_recording_replaces_every_name_of_the_connection() -> None:
     """Otherwise a part of the page would find `undefined` in the page of a recording."""
-    [(live, recorded)] = SOURCES.items()
+    [(live, recorded)] = MODULE_OVERRIDES.items()
     exported = re.compile(r"^export (?:async )?(?:function\*?|const) (\w+)", re.MULTILINE)
-    names = [sorted(exported.findall((PAGE / name).read_text())) for name in (live, recorded)]
+    names = [sorted(exported.findall((STATIC_DIR / name).read_text())) for name in (live, recorded)]
     assert names[0] == names[1]
-    assert "fetch(" not in joined_modules("main.js")
+    assert "fetch(" not in bundle_modules("main.js")
 
 
 async def test_only_the_address_with_the_token_shows_a_recording() -> None:
-    browser = Browser(recording_app("<p>Recording</p>", PORT, TOKEN))
+    browser = Browser(create_replay_app("<p>Recording</p>", PORT, TOKEN))
     page = await browser.get(f"/page/{TOKEN}", {"host": HOST})
     assert (page.status, page.body) == (200, b"<p>Recording</p>")
     assert page.headers["content-security-policy"] == "frame-ancestors 'none'"

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Message
 
 from raftctl.client.models import Dependency, Submission
 from raftctl.dashboard.server import Dashboard
-from raftctl.dashboard.standalone import PAGE
+from raftctl.dashboard.standalone import STATIC_DIR
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
@@ -93,7 +93,7 @@ async def browser_of(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[t
         killed.append(name)
 
     async with client_of(cluster) as client:
-        yield Browser(Dashboard(client, "farm", {"kill": kill}).app(PORT, TOKEN, url)), killed
+        yield Browser(Dashboard(client, "farm", {"kill": kill}).create_app(PORT, TOKEN, url)), killed
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ async def test_requests_of_others_get_403(cluster: ThreadedCluster, headers: dic
 
 async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: ThreadedCluster) -> None:
     async with browser_of(cluster) as (browser, _):
-        for path in ("/", *(f"/page/{file.name}" for file in PAGE.iterdir())):
+        for path in ("/", *(f"/page/{file.name}" for file in STATIC_DIR.iterdir())):
             answer = await browser.get(path, {"host": HOST})
             assert answer.status == 200
             assert "default-src 'none'" in answer.headers["content-security-policy"]

@@ -44,23 +44,25 @@ INFOS = {"n3": node_info("n3", "leader", late_ms=1.25), "n1": node_info("n1", st
 def printed() -> dict[str, Any]:
     """Return a sample of every kind of value that commands print."""
     values = {
-        "status": data.status(view(), "default"),
-        "stale status": data.status(view(stale=True), ""),
-        "task": data.task(TASK),
-        "plain task": data.task(task(18, m.TaskState.PENDING)),
-        "blob": data.result(m.TaskResult(None, m.BlobRef("ab" * 32, 5))),
-        "binary": data.result(m.TaskResult(b"\xff", None)),
-        "job": data.job(JOB),
-        "graph": data.job(replace(JOB, name="nightly", kind="", graph=True, max_failures=2, stopping=True)),
-        "accepted": data.accepted(m.Accepted("r", "t1", "", (), duplicate=False)),
-        "accepted job": data.accepted(m.Accepted("r", "", "j1", ("t1", "t2"), duplicate=True)),
-        "cancelled": data.affected(m.Affected("t1", m.TaskState.CANCELLED, 1, None), "cancelled_count"),
-        "not cancelled": data.affected(
+        "status": data.dump_status(view(), "default"),
+        "stale status": data.dump_status(view(stale=True), ""),
+        "task": data.dump_task(TASK),
+        "plain task": data.dump_task(task(18, m.TaskState.PENDING)),
+        "blob": data.dump_result(m.TaskResult(None, m.BlobRef("ab" * 32, 5))),
+        "binary": data.dump_result(m.TaskResult(b"\xff", None)),
+        "job": data.dump_job(JOB),
+        "graph": data.dump_job(
+            replace(JOB, name="nightly", kind="", graph=True, max_failures=2, stopping=True)
+        ),
+        "accepted": data.dump_accepted(m.Accepted("r", "t1", "", (), duplicate=False)),
+        "accepted job": data.dump_accepted(m.Accepted("r", "", "j1", ("t1", "t2"), duplicate=True)),
+        "cancelled": data.dump_affected(m.Affected("t1", m.TaskState.CANCELLED, 1, None), "cancelled_count"),
+        "not cancelled": data.dump_affected(
             m.Affected("t1", m.TaskState.UNKNOWN, 0, TaskNotFound("no t1")), "cancelled_count"
         ),
-        "change": data.change(CHANGE),
-        "node change": data.change(m.Change(13, None, "node_lost", None, "n5", "silent")),
-        "explanation": data.explanation(
+        "change": data.dump_change(CHANGE),
+        "node change": data.dump_change(m.Change(13, None, "node_lost", None, "n5", "silent")),
+        "explanation": data.dump_explanation(
             m.Explanation(
                 TASK,
                 "waits",
@@ -70,10 +72,12 @@ def printed() -> dict[str, Any]:
                 m.ReadInfo(False, 7, "n1", "n1", 3),
             )
         ),
-        "setting": data.setting(n.Setting("lease_ms", 10, 20, 1, 99)),
-        "raft": data.raft(INFOS, ["n5", "n2"], "default"),
-        "members": data.membership(n.Membership((VOTER, JOINING), True, ("0a",), "n1", False), "default"),
-        "snapshot": data.snapshot(n.SnapshotTaken("n1", 90, 4, 1024, 80), "default"),
+        "setting": data.dump_setting(n.Setting("lease_ms", 10, 20, 1, 99)),
+        "raft": data.dump_raft(INFOS, ["n5", "n2"], "default"),
+        "members": data.dump_membership(
+            n.Membership((VOTER, JOINING), True, ("0a",), "n1", False), "default"
+        ),
+        "snapshot": data.dump_snapshot(n.SnapshotTaken("n1", 90, 4, 1024, 80), "default"),
     }
     found: dict[str, Any] = json.loads(json.dumps(values))
     return found

@@ -16,7 +16,7 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
-from raftctl.views.style import Screen
+from raftctl.views.style import SafeConsole
 from tests.raftctl.test_printable import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
 
@@ -54,18 +54,18 @@ EXPLANATION = Explanation(
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
-    "status": lambda: status.page(hostile(view(stale=True)), hostile("default"), NOW),
-    "task": lambda: tasks.detail(hostile(TASK), NOW),
-    "task line": lambda: tasks.line(hostile(TASK), NOW, 200),
-    "jobs": lambda: tasks.jobs([hostile(JOB)], NOW),
-    "job": lambda: tasks.job(hostile(JOB), NOW),
-    "explain": lambda: tasks.explanation(hostile(EXPLANATION)),
-    "raft": lambda: raft.page(
+    "status": lambda: status.render_status(hostile(view(stale=True)), hostile("default"), NOW),
+    "task": lambda: tasks.render_task(hostile(TASK), NOW),
+    "task line": lambda: tasks.render_row(hostile(TASK), NOW, 200),
+    "jobs": lambda: tasks.render_jobs([hostile(JOB)], NOW),
+    "job": lambda: tasks.render_job(hostile(JOB), NOW),
+    "explain": lambda: tasks.render_explanation(hostile(EXPLANATION)),
+    "raft": lambda: raft.render_status(
         {"n1": hostile(node_info("n1", "leader"))}, [hostile("n2")], "default", wide=True
     ),
-    "members": lambda: raft.members(hostile(MEMBERS), hostile("default")),
-    "change": lambda: status.line(hostile(CHANGE)),
-    "note": lambda: status.note(hostile("gone"), NOW),
+    "members": lambda: raft.render_members(hostile(MEMBERS), hostile("default")),
+    "change": lambda: status.render_change(hostile(CHANGE)),
+    "note": lambda: status.render_notice(hostile("gone"), NOW),
 }
 
 
@@ -73,7 +73,7 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
 @pytest.mark.parametrize("name", VIEWS)
 def test_no_view_lets_text_control_the_terminal(name: str, width: int) -> None:
     out = StringIO()
-    Screen(file=out, width=width, color_system=None).print(VIEWS[name]())
+    SafeConsole(file=out, width=width, color_system=None).print(VIEWS[name]())
     text = out.getvalue()
     assert not [character for character in text.replace("\n", "") if is_control(character)]
     assert text.count("\n") < 60

@@ -63,13 +63,13 @@ t16     n4    1.5s  {ENDED}  render-tile 42"""
 
 
 def test_the_status_page() -> None:
-    assert drawn(status.page(view(), "default", NOW)) == PAGE
+    assert drawn(status.render_status(view(), "default", NOW)) == PAGE
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])
 def test_no_width_breaks_a_row(width: int) -> None:
     """Only the text of the task is cut; ids, nodes and numbers stay complete."""
-    text = drawn(status.page(view(), "default", NOW), width)
+    text = drawn(status.render_status(view(), "default", NOW), width)
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
     for word in ("t17", "t18", "Free Nodes", " 4 s", "succeeded", "lost", "52/100", "boom"):
@@ -79,7 +79,7 @@ def test_no_width_breaks_a_row(width: int) -> None:
 
 def test_a_stale_page_shows_the_reason_and_the_index() -> None:
     stale = replace(view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
-    lines = drawn(status.page(stale, "default", NOW), 120).splitlines()
+    lines = drawn(status.render_status(stale, "default", NOW), 120).splitlines()
     assert "leader none" in lines[1]
     assert lines[2] == "STALE: no quorum: 2 of 5 voters are up; according to n3, index 1204"
 
@@ -89,13 +89,15 @@ def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
     failed = replace(late, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
     seen = view()
     text = drawn(
-        status.page(replace(seen, status=replace(seen.status, next_pending=(late, failed))), "default", NOW)
+        status.render_status(
+            replace(seen, status=replace(seen.status, next_pending=(late, failed))), "default", NOW
+        )
     )
     assert ["starts in 1m00s" in text, "retry in 1m00s" in text] == [True, True]
 
 
 def test_an_estimate_is_rough() -> None:
-    said = [status.about(seconds * 1000) for seconds in (3, 12, 44, 58, 61, 260, 7_000)]
+    said = [status.format_eta(seconds * 1000) for seconds in (3, 12, 44, 58, 61, 260, 7_000)]
     assert said == [
         *("a few seconds", "about 10 s", "about 40 s", "about 50 s"),
         *("about 1 min", "about 4 min", "about 2 h"),
@@ -105,17 +107,17 @@ def test_an_estimate_is_rough() -> None:
 def test_the_first_line_fits_its_terminal() -> None:
     stale = view(stale=True)
     stale = replace(stale, status=replace(stale.status, pending=14_000, commit_index=1_204_877))
-    first = status.summary(stale, "default", 80).plain
+    first = status.render_summary(stale, "default", 80).plain
     assert first == "default  leader none  term 4  no quorum, up 2/5  queue 14000 pending 2 running"
-    assert "commit 1204877" in status.summary(stale, "default", 100).plain
-    assert len(status.summary(stale, "a-cluster-with-a-long-name", 80).plain) == 80
+    assert "commit 1204877" in status.render_summary(stale, "default", 100).plain
+    assert len(status.render_summary(stale, "a-cluster-with-a-long-name", 80).plain) == 80
 
 
 def test_a_free_node_with_a_full_disk_is_listed_once() -> None:
     seen = view()
     (free, *_) = seen.status.free_nodes
     full = {free.node: replace(seen.infos[free.node], disk_full=True)}
-    text = drawn(status.page(replace(seen, infos={**seen.infos, **full}), "default", NOW))
+    text = drawn(status.render_status(replace(seen, infos={**seen.infos, **full}), "default", NOW))
     (line,) = (line for line in text.splitlines() if "disk full" in line)
     assert line.startswith(free.node)
 
@@ -126,7 +128,7 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
         bare,
         status=replace(bare.status, executing=(), free_nodes=(), nodes=(), next_pending=(), recent=()),
     )
-    text = drawn(status.page(empty, "default", NOW))
+    text = drawn(status.render_status(empty, "default", NOW))
     assert "Executing  nothing" in text
     assert "Free Nodes  none" in text
 
@@ -134,31 +136,31 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
 def test_a_task_with_its_attempts() -> None:
     lost = attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
     running = task(17, m.TaskState.RUNNING, lost, attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    text = drawn(tasks.detail(running, NOW))
+    text = drawn(tasks.render_task(running, NOW))
     assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
     assert "2  n2       0  1.58   running   59s" in text
-    assert tasks.line(running, NOW, 60).plain.startswith("t17     running   n2      2       59s")
-    assert len(tasks.line(running, NOW, 60).plain) <= 60
+    assert tasks.render_row(running, NOW, 60).plain.startswith("t17     running   n2      2       59s")
+    assert len(tasks.render_row(running, NOW, 60).plain) <= 60
 
 
 def test_a_task_that_has_succeeded_shows_all_killed_processes() -> None:
     killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
-    assert "1020" in drawn(tasks.detail(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW))
+    assert "1020" in drawn(tasks.render_task(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW))
 
 
 def test_a_change_is_one_line() -> None:
     running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    line = status.line(m.Change(12, NOW, "running", running, "", "")).plain
+    line = status.render_change(m.Change(12, NOW, "running", running, "", "")).plain
     assert line[8:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
-    job = status.line(m.Change(14, NOW, "job_finished", None, "", "j3")).plain
+    job = status.render_change(m.Change(14, NOW, "job_finished", None, "", "j3")).plain
     assert job.split()[1:] == ["j3", "finished"]
-    leader = status.line(m.Change(13, NOW, "leader", None, "n2", "term 5")).plain
+    leader = status.render_change(m.Change(13, NOW, "leader", None, "n2", "term 5")).plain
     assert leader[8:] == "  n2     leader      term 5"
 
 
 def test_the_table_of_raft_status() -> None:
     seen = view()
-    text = drawn(raft.page(seen.infos, ["n5"], "default"))
+    text = drawn(raft.render_status(seen.infos, ["n5"], "default"))
     assert "n3    leader       4  n3        1204     1204  1-1204         -" in text
     assert "n5    silent" in text
     assert "Replication  according to n3" in text
@@ -173,7 +175,7 @@ def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
         "n3": node_info("n3", "leader", **late, membership="leaving", peers=peers, transfer_target="n1"),
         "n4": node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
-    text = drawn(raft.page(infos, (), "default"))
+    text = drawn(raft.render_status(infos, (), "default"))
     assert text.splitlines()[0] == "default  leader n3  term 4  transferring to n1"
     assert "n1    pre_candidate       4  n3      1204877  1204877  1190001-1204878   1195000" in text
     assert "n3    leader, leaving     4  n3" in text
@@ -181,7 +183,7 @@ def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
     assert "empty" in text
     assert "disk full: n1" in text
     assert "n4 learner      0     1  snapshot to 1195000          0  yes" in text
-    assert "63 MiB" in drawn(raft.page(infos, (), "default", wide=True), 140)
+    assert "63 MiB" in drawn(raft.render_status(infos, (), "default", wide=True), 140)
 
 
 def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affected() -> None:
@@ -191,7 +193,7 @@ def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affec
             name: replace(node_info(name, role), membership="voter", disk_full=name in full)
             for name, role in roles.items()
         }
-        return drawn(raft.page(infos, (), "default"))
+        return drawn(raft.render_status(infos, (), "default"))
 
     assert "disk full: n3; the other nodes continue, and submissions are accepted" in said("n3")
     assert "disk full: n1; submissions are refused until there is free disk space" in said("n1")
@@ -213,14 +215,14 @@ def test_the_table_of_members() -> None:
         answered_by="n1",
         leads=True,
     )
-    text = drawn(raft.members(found, "default"))
+    text = drawn(raft.render_members(found, "default"))
     assert "default  leader n1  a change is in progress: old and new voters must agree" in text
     assert "Members  1 voter, 3 learning" in text
     assert "n2    leaving  127.0.0.1:40001  00000000000000a1  leaves with this change" in text
     assert "n4    learner  127.0.0.1:40001  00000000000000a1  votes when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
-    stale = drawn(raft.members(replace(found, leads=False, joint=False, removed_stores=()), "default"))
+    stale = drawn(raft.render_members(replace(found, leads=False, joint=False, removed_stores=()), "default"))
     assert "leader none" in stale
     assert "STALE: according to n1" in stale
 
@@ -234,7 +236,7 @@ def test_sizes_are_shown_with_units() -> None:
 
 def test_unknown_times_are_dashes() -> None:
     waiting = task(19, m.TaskState.PENDING)
-    assert tasks.line(waiting, NOW, 80).plain.split() == [
+    assert tasks.render_row(waiting, NOW, 80).plain.split() == [
         "t19",
         "pending",
         "-",
@@ -245,12 +247,12 @@ def test_unknown_times_are_dashes() -> None:
         "render-tile",
         "42",
     ]
-    assert "none yet" in drawn(tasks.detail(waiting, NOW))
+    assert "none yet" in drawn(tasks.render_task(waiting, NOW))
 
 
 def test_only_an_unusual_silence_of_a_node_is_shown() -> None:
     rows = [node_row("n1", last_seen_ms=ms) for ms in (None, 100, 10**10)]
-    assert ["last seen" in row[-1] for row in status.nodes(view(), rows).rows] == [False, False, True]
+    assert ["last seen" in row[-1] for row in status.render_nodes(view(), rows).rows] == [False, False, True]
 
 
 def test_a_short_title_keeps_the_value() -> None:
@@ -259,7 +261,7 @@ def test_a_short_title_keeps_the_value() -> None:
         array_index=3,
         values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
     )
-    assert failures.short_title(long, 24) == "render-t… lr=0.1 depth=5"
-    assert failures.short_title(replace(long, values=()), 12) == "render-ti… 3"
-    assert failures.short_title(long, 60) == "render-tile --script very-long"
-    assert failures.short_title(task(7, m.TaskState.FAILED), 8) == "render-…"
+    assert failures.truncate_title(long, 24) == "render-t… lr=0.1 depth=5"
+    assert failures.truncate_title(replace(long, values=()), 12) == "render-ti… 3"
+    assert failures.truncate_title(long, 60) == "render-tile --script very-long"
+    assert failures.truncate_title(task(7, m.TaskState.FAILED), 8) == "render-…"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import data, status
-from raftctl.views.occupancy import places
+from raftctl.views.occupancy import classify_nodes
 from tests.raftctl.views.samples import NOW, drawn, node_info, node_row, view
 
 TROUBLE = ("none", "lost", "silent", "down", "cut off", "cordoned", "disk full", "no slots")
@@ -49,13 +49,13 @@ def in_trouble(trouble: str, work: str) -> ClusterView:
 @pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
 def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: str) -> None:
     seen = in_trouble(trouble, work)
-    page = drawn(status.page(seen, "default", NOW), 120)
-    found = places(seen)
+    page = drawn(status.render_status(seen, "default", NOW), 120)
+    found = classify_nodes(seen)
     away = [row.node.name for row in found.away]
     gone = trouble in ("lost", "silent", "down", "cut off")
     assert ("n2" in away) == (gone or work == "neither")
     assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in away else 2), page
-    said = data.status(seen, "default")
+    said = data.dump_status(seen, "default")
     assert [row["node"] for row in said["away"]] == away
     assert [row["node"] for row in said["free_nodes"]] == [row.node for row in found.free]
     assert [row["away"] for row in said["executing"]] == [gone] * len(said["executing"])
@@ -63,14 +63,16 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
     seen = in_trouble("cut off", "executing")
-    text = drawn(status.nodes(seen, seen.status.nodes, since_ms=1_000), 80)
+    text = drawn(status.render_nodes(seen, seen.status.nodes, since_ms=1_000), 80)
     assert "n2    cut off     -  t9 starts again in 3 s" in text
-    assert "down" in drawn(status.page(in_trouble("down", "free"), "default", NOW))
+    assert "down" in drawn(status.render_status(in_trouble("down", "free"), "default", NOW))
 
 
 def test_limits_of_a_working_node_are_shown() -> None:
-    assert "0/1  cordoned" in drawn(status.page(in_trouble("cordoned", "executing"), "default", NOW), 120)
-    free = drawn(status.page(in_trouble("disk full", "free"), "default", NOW))
+    assert "0/1  cordoned" in drawn(
+        status.render_status(in_trouble("cordoned", "executing"), "default", NOW), 120
+    )
+    free = drawn(status.render_status(in_trouble("disk full", "free"), "default", NOW))
     assert "0/1  disk full" in free
 
 
@@ -86,5 +88,5 @@ def test_limits_of_a_working_node_are_shown() -> None:
 def test_a_partition_is_at_the_top(cuts: list[tuple[str, str]], said: str | None) -> None:
     one_way = cuts == [("n1", "n2")]
     both = tuple(cuts) if one_way else (*cuts, *((b, a) for a, b in cuts))
-    lines = drawn(status.page(replace(view(), cuts=both), "default", NOW)).splitlines()
+    lines = drawn(status.render_status(replace(view(), cuts=both), "default", NOW)).splitlines()
     assert lines[2] == (said or "")

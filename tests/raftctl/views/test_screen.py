@@ -11,14 +11,14 @@ from rich.cells import cell_len
 from raftctl.client import models as m
 from raftctl.client.errors import NoLeader
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.views.headline import sentence
-from raftctl.views.history import STAYS_MS, History
-from raftctl.views.screen import MIN_LINES, heights, screen
+from raftctl.views.headline import build_headline
+from raftctl.views.history import PIN_MS, History
+from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details
-from raftctl.views.style import in_ascii
+from raftctl.views.style import to_ascii
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
 
-MINE = Details(me="me")
+MINE = Details(user="me")
 
 
 def lines_of(
@@ -27,7 +27,7 @@ def lines_of(
     details: Details = MINE,
     history: History | None = None,
 ) -> list[str]:
-    return [line.plain for line in screen(seen, details, history or History(), "default", size, NOW)]
+    return [line.plain for line in render_screen(seen, details, history or History(), "default", size, NOW)]
 
 
 def changed(**changes: object) -> ClusterView:
@@ -42,7 +42,7 @@ def change(index: int, what: str, reason: str = "") -> m.Change:
 def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> None:
     for lines, nodes, jobs in product(range(MIN_LINES, 60), (1, 5, 65), (0, 2, 10)):
         plain, more = (
-            heights(lines, members=min(nodes, 5), nodes=nodes, slots=2 * nodes, jobs=jobs, others=others)
+            allocate_rows(lines, members=min(nodes, 5), nodes=nodes, slots=2 * nodes, jobs=jobs, extra=others)
             for others in (0, 3)
         )
         for rows in (plain, more):
@@ -54,7 +54,7 @@ def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> Non
 @pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     odd, found, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
-    history.take_change(change(1, "failed", odd), NOW)
+    history.record_change(change(1, "failed", odd), NOW)
     seen = changed(
         executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
         jobs=(replace(found.jobs[0], task=odd, owner=odd),),
@@ -64,9 +64,9 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     )
     lines = lines_of(seen, size, history=history)
     assert (
-        [cell_len(line) for line in lines] == [len(in_ascii(line)) for line in lines] == [size[0]] * size[1]
+        [cell_len(line) for line in lines] == [len(to_ascii(line)) for line in lines] == [size[0]] * size[1]
     )
-    assert all(line.isprintable() and in_ascii(line).isascii() for line in lines)
+    assert all(line.isprintable() and to_ascii(line).isascii() for line in lines)
     assert size[0] < 80 or any("n5" in line and "lost" in line for line in lines[1:])
 
 
@@ -113,8 +113,8 @@ def test_the_sentence_names_the_trouble() -> None:
     side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
     old = replace(view(stale=True), infos={name: node_info(name) for name in side}, problem=NoLeader("none"))
     old = replace(old, status=replace(old.status, nodes=tuple(map(node_row, side))))
-    assert sentence(old)[1] == "The nodes choose a new leader. The tables are old."
-    assert "none gets a majority" in sentence(old, leaderless_ms=60_000)[0]
+    assert build_headline(old)[1] == "The nodes choose a new leader. The tables are old."
+    assert "none gets a majority" in build_headline(old, leaderless_ms=60_000)[0]
     cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
     assert (
         lines_of(cut)[0].strip()
@@ -123,20 +123,20 @@ def test_the_sentence_names_the_trouble() -> None:
     assert lines_of(cut, (50, 24))[0].endswith("The tables are old.")
     three = {name: node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(old, infos=three, cuts=(("n1", "n2"), ("n1", "n3")))
-    assert sentence(one_way)[0].plain == "No majority: n1 cannot reach n2 and n3; n4 and n5 are silent."
+    assert build_headline(one_way)[0].plain == "No majority: n1 cannot reach n2 and n3; n4 and n5 are silent."
 
 
 def test_old_tables_name_no_leader_and_no_time_left() -> None:
     assert " left" in "".join(lines_of(view()))
     assert " left" not in "".join(lines_of(replace(view(stale=True), problem=NoLeader("none"))))
-    lines = screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
+    lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
     assert [line.plain.split()[2] for line in lines[2:7]] == ["silent"] * 4 + ["lost"]
     assert not any(" left" in line or " again in " in line for line in lines)
 
 
 def test_times_advance_only_while_the_cluster_answers() -> None:
     for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
-        lines = screen(view(), MINE, History(), "", (80, 24), NOW, since_ms=3_000, problem=problem)
+        lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, since_ms=3_000, problem=problem)
         assert time in lines[10]
         assert ("silent" if problem else "leader") in lines[4]
         assert ("has not answered for 3 s" in lines[0]) == bool(problem)
@@ -144,25 +144,25 @@ def test_times_advance_only_while_the_cluster_answers() -> None:
 
 def test_a_lane_shows_work_failures_and_trouble() -> None:
     history = History()
-    history.take_view(view(), NOW)
-    history.take_change(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
-    history.take_change(change(2, "failed"), NOW + 2_000)
-    history.take_view(changed(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
-    history.take_view(replace(view(), infos={}), NOW + 4_000)
-    assert history.lane("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
+    history.record_view(view(), NOW)
+    history.record_change(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
+    history.record_change(change(2, "failed"), NOW + 2_000)
+    history.record_view(changed(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
+    history.record_view(replace(view(), infos={}), NOW + 4_000)
+    assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
 
 
 def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
     history = History()
-    history.take_view(changed(term=3), NOW)
-    history.take_view(view(), NOW)
-    history.take_change(change(1, "failed", "boom"), NOW)
+    history.record_view(changed(term=3), NOW)
+    history.record_view(view(), NOW)
+    history.record_change(change(1, "failed", "boom"), NOW)
     for index in range(2, 500):
-        history.take_change(change(index, "succeeded" if index < 490 else "running"), NOW)
-    assert [(line.entry, line.word, line.text) for line in history.log(4, NOW + 1_000)[0]] == [
+        history.record_change(change(index, "succeeded" if index < 490 else "running"), NOW)
+    assert [(line.log_index, line.label, line.text) for line in history.select_lines(4, NOW + 1_000)[0]] == [
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),
         ("1", "Vacate", "t1 on n2: failed: boom"),
         ("", "term 4", "n3 leads, with the votes of n1, n2 and n4"),
     ]
-    assert [line.entry for line in history.log(2, NOW + STAYS_MS)[0]] == ["499", "498"]
+    assert [line.log_index for line in history.select_lines(2, NOW + PIN_MS)[0]] == ["499", "498"]

@@ -15,11 +15,11 @@ TEXTS = st.text("ab 界\x1b\n", max_size=20)
 
 
 def lines(rows: list[tuple[str, str]], width: int) -> list[str]:
-    table = style.table("T", "ID", "TASK", ">N")
+    table = style.make_table("T", "ID", "TASK", ">N")
     for ident, task in rows:
         table.add_row(ident, Text(task), "end")
     file = io.StringIO()
-    style.Screen(file=file, width=width).print(table)
+    style.SafeConsole(file=file, width=width).print(table)
     return file.getvalue().splitlines()
 
 
