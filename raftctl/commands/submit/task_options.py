@@ -256,8 +256,8 @@ def with_task_options(command: _Command) -> _Command:
 
     @wraps(command)
     async def with_options(*leading: Any, **values: Any) -> None:
-        options = TaskOptions(**{one.name: values.pop(one.name) for one in declared})
-        await command(*leading, **values, options=options)
+        task_options = TaskOptions(**{one.name: values.pop(one.name) for one in declared})
+        await command(*leading, **values, task_options=task_options)
 
     vars(with_options)["__signature__"] = inspect.Signature([*own, *declared])
     return with_options
