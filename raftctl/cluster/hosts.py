@@ -1,4 +1,4 @@
-"""`Hosts`: the `Machines` of a cluster whose nodes are started over ssh, each on a host of its own.
+"""`SshBackend`: the `Machines` of a cluster whose nodes are started over ssh, each on a host of its own.
 
 On its host, a node has the directory ``$XDG_STATE_HOME/raftd/CLUSTER-ID/NAME`` with its join file, its data and its
 logs. So hosts can share a home directory. A host needs only ``raftd``, ``sh`` and ``ps``.
@@ -14,7 +14,7 @@ from contextlib import suppress
 from shlex import join, quote
 
 from raftctl.cluster import machines, spawn, ssh, start_errors
-from raftctl.cluster.machines import Launch
+from raftctl.cluster.machines import LaunchStatus
 from raftctl.cluster.membership import LEADER
 from raftctl.cluster.start_errors import HostFailed, HostsFailed, StartFailed
 from raftctl.discovery.cluster_files import (
@@ -42,7 +42,7 @@ from raftd.security import join_file
 LOOK_S = 1.0
 """How often a start looks whether its processes still run."""
 
-LOGOUT_S = 2.0
+LOGOUT_DELAY_S = 2.0
 """How long a host may take to end the processes of an ssh session that has ended."""
 
 _HOST = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII)
@@ -71,7 +71,7 @@ done
 """
 
 
-def new_nodes(
+def parse_hosts(
     members: Sequence[str], workers: Sequence[str], others: Sequence[NodeRecord] = ()
 ) -> list[NodeRecord]:
     """Return the nodes for hosts, each as ``[USER@]HOST[:PORT]``.
@@ -89,7 +89,7 @@ def new_nodes(
             raise UsageError(
                 f"{word!r} is not a host", "m1 or anna@m1; for a member also m1:7411, with the port of raftd"
             )
-        host, short = ssh.host_name(found["target"]), found["host"].split(".")[0]
+        host, short = ssh.resolve_host(found["target"]), found["host"].split(".")[0]
         name = short if short_names[short] == 1 and not short.isdecimal() else found["host"].replace(".", "-")
         if twin := next((node for node in (*others, *nodes) if name == node.name or host == node.host), None):
             raise UsageError(f"{word}: this host is named twice, also as {twin.ssh}", "name each host once")
@@ -107,7 +107,7 @@ def new_nodes(
     return nodes
 
 
-class Hosts:
+class SshBackend:
     """See `Machines`. All hosts are asked at the same time. `record` is None if it is damaged."""
 
     def __init__(
@@ -173,10 +173,10 @@ class Hosts:
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
-    ) -> Mapping[str, Launch | StartFailed]:
+    ) -> Mapping[str, LaunchStatus | StartFailed]:
         """See `Machines`."""
         directory, looks = self._directory, time.monotonic() >= self._look_at_s
-        results: dict[str, Launch | StartFailed] = {}
+        results: dict[str, LaunchStatus | StartFailed] = {}
 
         async def launch(name: str) -> None:
             if looks and name in self._started:
@@ -184,10 +184,10 @@ class Hosts:
             if directory.state(name) is not ProcessState.GONE:
                 return
             if name in self._started:
-                raise start_errors.ended_early(directory, name, None)
+                raise start_errors.early_exit_error(directory, name, None)
             await self._spawn(record, record.node(name), moved)
             self._started.add(name)
-            results[name] = Launch.STARTED
+            results[name] = LaunchStatus.STARTED
 
         failures = await self._on_each([node.name for node in nodes], launch)
         if looks:
@@ -196,14 +196,14 @@ class Hosts:
 
     async def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
         directory, name, options = self._directory, node.name, record.options
-        if directory.status(name).word == NO_FILES and not node.worker:  # see ThisMachine._spawn
+        if directory.status(name).word == NO_FILES and not node.worker:  # see LocalBackend._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
             try_ = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
             raise StartFailed(name, problem, (), try_, Remedy.REPLACE)
         directory.node(name).mkdir(mode=0o700, exist_ok=True)
         # Write this first: from now on, only the host knows whether the node runs.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
-        words = [f"--name={name}", *spawn.common_options(options), *["--moved"] * moved]
+        words = [f"--name={name}", *spawn.build_common_args(options), *["--moved"] * moved]
         if options.slots or (options.slots == 0 and not node.worker):  # 0 is meant for login nodes
             words.append(f"--slots={options.slots}")
         # A member keeps its own file up to date. That of the workers is kept up to date here.
@@ -230,10 +230,10 @@ class Hosts:
         await self._look(name)
         # Some hosts end all processes of a session together with it. That must happen before the node counts as ready.
         self._shells.pop(name).close()
-        await asyncio.sleep(LOGOUT_S)
+        await asyncio.sleep(LOGOUT_DELAY_S)
         await self._look(name)
         if directory.state(name) is ProcessState.GONE:
-            raise start_errors.ended_early(directory, name, None)
+            raise start_errors.early_exit_error(directory, name, None)
 
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
         """See `Machines`."""
@@ -252,7 +252,7 @@ class Hosts:
             f"""
             look; [ -z "$pids" ] || {{ echo changed; for word in {words}; do kill -$word $pids; done; }} 2>/dev/null
             wait_gone {round(10 * limit_s)} $pids || kill_now $pids
-            wait_gone {round(10 * machines.LEFTOVER_GRACE_S)} $(left) || kill_now $(left)
+            wait_gone {round(10 * machines.ORPHAN_GRACE_S)} $(left) || kill_now $(left)
             """,
             extra_s=2 * limit_s,  # wait_gone counts only its pauses
         )

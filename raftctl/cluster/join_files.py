@@ -64,14 +64,14 @@ def prepare(
         directory / f"{one.name}.join": one
         for one in join_file.prepare(cluster, addresses, allow, source, names)
     }
-    check_new(files, force=force)
+    check_overwrite(files, force=force)
     for path, content in files.items():
         with naming_file(path):
             join_file.write(path, content, replace=force)
     return files
 
 
-def check_new(files: Iterable[Path], *, force: bool) -> None:
+def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
     """Raise CliError if one of these join files exists, unless `force` is set."""
     found = [str(file) for file in files if file.exists()]
     if found and not force:
@@ -103,7 +103,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     _write(directory.invitation_file, content)
 
 
-def forget_invitation(directory: ClusterDirectory, name: str) -> None:
+def delete_invitation(directory: ClusterDirectory, name: str) -> None:
     """Delete the file of the workers if it has this withdrawn invitation. The next start makes a new one."""
     path = directory.invitation_file
     if path.exists() and join_file.read(path).name == name:

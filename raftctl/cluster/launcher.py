@@ -23,11 +23,18 @@ from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, partitions, ports, resource_split
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.machines import STATE_AFTER, STOP_GRACE_S, Machines, ThisMachine
-from raftctl.cluster.membership import LEADER, NotAdded
-from raftctl.cluster.start_errors import AGAIN, HostsFailed, NotReady, NotStarted, StartFailed, last_lines
-from raftctl.cluster.startup import Outcome, Startup, Until
-from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest
+from raftctl.cluster.machines import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
+from raftctl.cluster.membership import LEADER, AddRejected
+from raftctl.cluster.start_errors import (
+    RETRY_HINT,
+    HostsFailed,
+    NodesFailed,
+    NotReady,
+    StartFailed,
+    read_log_tail,
+)
+from raftctl.cluster.startup import Stage, StartResult, Startup
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -71,7 +78,7 @@ class Launcher:
 
     # --- creating -----------------------------------------------------------------------------------------------------
 
-    async def up(self, request: UpRequest, *, wait: bool = True) -> Outcome:
+    async def up(self, request: UpOptions, *, wait: bool = True) -> StartResult:
         """Create the cluster. If it exists, do the same as `start`.
 
         Raises:
@@ -82,8 +89,8 @@ class Launcher:
         async with self._locked():
             record = self.directory.read()
             if record is not None and record.complete and (not record.on_hosts or self.directory.on_hosts()):
-                request.check_met_by(record)
-                return await self._start(record, record.names, Until.READY if wait else Until.LAUNCHED)
+                request.check_matches(record)
+                return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
             attempt = 1
             while True:
                 await self._delete(self.directory.read())  # what a killed command has left
@@ -100,10 +107,10 @@ class Launcher:
                 self.progress("another program has taken a port: trying other ports")
                 attempt += 1
 
-    async def _create(self, request: UpRequest, *, wait: bool) -> Outcome:
+    async def _create(self, request: UpOptions, *, wait: bool) -> StartResult:
         record = self._write_cluster(request)
         # Even without `wait`, each member must have served once: it cannot start again without a data directory.
-        until = Until.READY if wait or request.slow else Until.SERVING
+        until = Stage.READY if wait or request.slow else Stage.SERVING
         outcome = await self._start(record, record.names, until)
         if request.slow:
             async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
@@ -115,9 +122,9 @@ class Launcher:
         outcome.created = True
         return outcome
 
-    def _write_cluster(self, request: UpRequest) -> ClusterRecord:
+    def _write_cluster(self, request: UpOptions) -> ClusterRecord:
         """Write the files of a new cluster, and return its record."""
-        directory, options, backup = self.directory, request.options(), request.backup
+        directory, options, backup = self.directory, request.resolve(), request.backup
         size, worker_count = request.size or DEFAULT_SIZE, request.workers or 0
         directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if request.config is not None:
@@ -125,7 +132,7 @@ class Launcher:
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
             backup = Backup(directory.backup_link, backup.checksum, backup.accept_loss)
-        with ports.chosen_ports(0 if request.hosts else size + worker_count, self.timeout_s) as chosen:
+        with ports.reserve_ports(0 if request.hosts else size + worker_count, self.timeout_s) as chosen:
             nodes = [
                 *request.hosts,
                 *(NodeRecord(f"n{n}", "", port) for n, port in enumerate(chosen[:size], 1)),
@@ -151,11 +158,11 @@ class Launcher:
         """Return whether another program has taken the port of a new node, after it was chosen."""
         if (record := self.directory.read()) is None or record.on_hosts or self.directory.running(name):
             return False
-        return ports.taken_port(record.node(name).port) is not None
+        return ports.find_port_conflict(record.node(name).port) is not None
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
-    async def start(self, *, wait: bool = True) -> Outcome:
+    async def start(self, *, wait: bool = True) -> StartResult:
         """Start all nodes that are down, and resume paused ones. With `wait`, return when they are ready.
 
         Nodes that fail are named in the result, and the others run.
@@ -165,14 +172,14 @@ class Launcher:
         """
         async with self._locked():
             record = self.directory.require()
-            return await self._start(record, record.names, Until.READY if wait else Until.LAUNCHED)
+            return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
 
-    async def start_nodes(self, names: Sequence[str]) -> Outcome:
+    async def start_nodes(self, names: Sequence[str]) -> StartResult:
         """Do the same as `start` for some nodes, but wait only until they answer: too few may run for a leader."""
         async with self._locked():
-            return await self._start(self.directory.require(), names, Until.SERVING)
+            return await self._start(self.directory.require(), names, Stage.SERVING)
 
-    async def _start(self, record: ClusterRecord, names: Sequence[str], until: Until) -> Outcome:
+    async def _start(self, record: ClusterRecord, names: Sequence[str], until: Stage) -> StartResult:
         record.check_names(names)
         with self._machines(record) as machines:
             unusable = await machines.look(names, to_start=True)
@@ -202,13 +209,13 @@ class Launcher:
         async def lacks() -> str:
             nonlocal lost
             down = [record.node(name) for name in names if self.directory.running(name) is None]
-            lost = {node: taken for node in down if (taken := ports.taken_port(node.port))}
+            lost = {node: taken for node in down if (taken := ports.find_port_conflict(node.port))}
             return "waiting for ports" if lost else ""
 
         with suppress(WaitTimedOut):  # the socket of a node that was just killed may exist a little longer
             await Poller(PORT_TIMEOUT_S).until(lacks)
         if lost:
-            with ports.chosen_ports(len(lost), self.timeout_s) as chosen:
+            with ports.reserve_ports(len(lost), self.timeout_s) as chosen:
                 for (node, taken), port in zip(lost.items(), chosen, strict=True):
                     record = record.with_node(replace(node, port=port))
                     self.note(f"another program uses port {taken}; {node.name} now uses port {port}")
@@ -217,15 +224,15 @@ class Launcher:
 
     # --- restarting ---------------------------------------------------------------------------------------------------
 
-    async def restart(self, request: UpRequest) -> Outcome:
+    async def restart(self, request: UpOptions) -> StartResult:
         """Change the options of the cluster, stop all nodes, and start them again."""
         await self._change_options(request)
         await self.stop(self.directory.require().names, with_grace=False)
         return await self.start()
 
-    async def restart_in_turn(
-        self, request: UpRequest, around: Callable[[str], AbstractAsyncContextManager[object]]
-    ) -> Outcome:
+    async def rolling_restart(
+        self, request: UpOptions, around: Callable[[str], AbstractAsyncContextManager[object]]
+    ) -> StartResult:
         """Change the options of the cluster, and restart one node after the other. Start those that are down first.
 
         The next node is stopped only when all others have the committed log entries and can run tasks. The leader is
@@ -253,10 +260,10 @@ class Launcher:
         outcome.started = list(dict.fromkeys(started))
         return outcome
 
-    async def _change_options(self, request: UpRequest) -> None:
+    async def _change_options(self, request: UpOptions) -> None:
         async with self._locked():
             record = self.directory.require()
-            self.directory.write(replace(record, options=request.changed(record.options)))
+            self.directory.write(replace(record, options=request.apply_to(record.options)))
 
     # --- signals, stopping and deleting -------------------------------------------------------------------------------
 
@@ -284,7 +291,7 @@ class Launcher:
             down = [name for name in names if states[name] is ProcessState.GONE]
             if down and number != signal.SIGKILL:
                 raise CliError(f"{down[0]} is down", f"raftctl node start {down[0]}", ExitCode.UNAVAILABLE)
-            left = [name for name in names if states[name] is not STATE_AFTER[number]]
+            left = [name for name in names if states[name] is not STATE_BY_SIGNAL[number]]
             return await machines.signal(left, number)
 
     async def stop(self, names: Sequence[str] | None = None, *, with_grace: bool = True) -> list[str]:
@@ -336,7 +343,7 @@ class Launcher:
                 f"still waiting for the end of tasks and nodes; if they hang: {raftctl} node kill {nodes}"
             )
 
-    async def _stop_all(self, machines: Machines, names: Collection[str]) -> list[str]:
+    async def _stop_all(self, machines: Backend, names: Collection[str]) -> list[str]:
         """Stop all of these nodes that can be reached. Raises HostsFailed afterwards if there are others."""
         failures = await machines.look(names)
         unknown = [failure.node for failure in failures]
@@ -401,7 +408,7 @@ class Launcher:
         """Create and start a node, and yield it when it serves. The block adds it to the cluster (`membership`).
 
         The node has joined when the block ends. Until then, a call with the same arguments continues with this node.
-        A new node is deleted again if it does not start, or if the block raises `NotAdded`.
+        A new node is deleted again if it does not start, or if the block raises `AddRejected`.
 
         Args:
             name: empty for the next free number. On hosts, it is a host as in ``--hosts``.
@@ -419,7 +426,7 @@ class Launcher:
                 await self._write_node(before, name, worker, old, on_host)
             try:
                 if failures := (await self.start_nodes([name])).failures:
-                    raise NotStarted(failures)
+                    raise NodesFailed(failures)
             except StartFailed as failure:
                 if name not in before.names and not isinstance(failure, NotReady):
                     await self._undo_add(name, before)
@@ -428,7 +435,7 @@ class Launcher:
             store_id = "" if worker else self.directory.store_id(self.directory.require().node(name))
             try:
                 yield await self._change_node(name, store_id=store_id, replaces=old)
-            except NotAdded:
+            except AddRejected:
                 if name not in before.names:  # otherwise the request of an earlier command may still add it
                     await self._undo_add(name, before)
                 raise
@@ -442,7 +449,7 @@ class Launcher:
             async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
-            with ports.chosen_ports(1, self.timeout_s) as (port,):
+            with ports.reserve_ports(1, self.timeout_s) as (port,):
                 node = replace(
                     on_host or NodeRecord(name, "", port, worker=worker), joined=False, replaces=old
                 )
@@ -472,7 +479,7 @@ class Launcher:
         """Raise StartFailed, with its last log lines, if the process of a new node has ended."""
         if self.directory.state(name) is ProcessState.GONE:
             message = f"{name} ended before it had joined the cluster"
-            raise StartFailed(name, message, last_lines(self.directory, name), AGAIN)
+            raise StartFailed(name, message, read_log_tail(self.directory, name), RETRY_HINT)
 
     async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
         """Stop and delete a node that the cluster has removed. Return the directory of its files if they are kept."""
@@ -492,7 +499,7 @@ class Launcher:
             directory.write(record.without_node(name))
             if not (node := record.node(name)).worker:
                 directory.join_file(node).unlink(missing_ok=True)
-            partitions.write(directory)
+            partitions.update_cuts(directory)
             if resource_split.has_share(directory, name):
                 self.note(
                     f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
@@ -502,7 +509,7 @@ class Launcher:
             return Path(f"{node.ssh}:.local/state/raftd/{record.name}-{record.cluster_id}/{name}")
         return directory.node(name) if keep_data else None
 
-    async def empty(self, name: str) -> None:
+    async def wipe(self, name: str) -> None:
         """Stop a member that the cluster has removed, and delete its files. `add` then starts it with a new store."""
         directory = self.directory
         async with self._locked():
@@ -517,13 +524,13 @@ class Launcher:
 
     # --- the machines and the lock ------------------------------------------------------------------------------------
 
-    def _machines(self, record: ClusterRecord | None) -> closing[Machines]:
+    def _machines(self, record: ClusterRecord | None) -> closing[Backend]:
         """Return the machines of the cluster, for a ``with`` block. `record` is None if it is damaged."""
         if self.directory.on_hosts() or (record is not None and record.on_hosts):
-            from raftctl.cluster.hosts import Hosts  # slow to import
+            from raftctl.cluster.hosts import SshBackend  # slow to import
 
-            return closing(Hosts(self.directory, record, self.progress))
-        return closing(ThisMachine(self.directory, record, self.progress))
+            return closing(SshBackend(self.directory, record, self.progress))
+        return closing(LocalBackend(self.directory, record, self.progress))
 
     @asynccontextmanager
     async def _locked(self, suffix: str = "") -> AsyncIterator[None]:
@@ -550,18 +557,18 @@ def _suggest_repetition(failure: BaseException) -> None:
     if isinstance(failure, NotReady):
         failure.try_ = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
-        failure.try_ = reported_error_try(failure.message) or AGAIN
+        failure.try_ = reported_error_try(failure.message) or RETRY_HINT
 
 
 def _node_on_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecord | None:
     """Return the node for a new host; None if the cluster runs on this machine, or has a node with this name."""
     if not record.on_hosts or host in record.names:
         return None
-    from raftctl.cluster.hosts import new_nodes  # slow to import
+    from raftctl.cluster.hosts import parse_hosts  # slow to import
 
     # A node that has not joined belongs to an interrupted command, which may have named the same host.
     others = [node for node in record.nodes if node.joined]
-    return new_nodes([host] * (not worker), [host] * worker, others)[0]
+    return parse_hosts([host] * (not worker), [host] * worker, others)[0]
 
 
 def _name_to_add(

@@ -17,7 +17,7 @@ from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
-from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, UpRequest, check_kinds
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, UpOptions, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
 
@@ -70,7 +70,7 @@ class LocalCluster:
         self._size = nodes
         _open.add(self)
         try:
-            request = UpRequest(size=nodes, slots=slots, allow=kinds)
+            request = UpOptions(size=nodes, slots=slots, allow=kinds)
             _run(Launcher(ClusterDirectory(self.name), timeout_s).up(request))
         except BaseException as failure:
             self.close()

@@ -1,4 +1,4 @@
-"""`Machines`: how the launcher starts, signals and stops the processes of nodes. `ThisMachine` does so here."""
+"""`Backend`: how the launcher starts, signals and stops the processes of nodes. `LocalBackend` does so here."""
 
 import signal
 import subprocess
@@ -27,27 +27,27 @@ from raftctl.discovery.process import (
 from raftd.base.config import NODE_STOP_S
 
 STOP_GRACE_S = 15.0
-LEFTOVER_GRACE_S = 5.0
+ORPHAN_GRACE_S = 5.0
 SIGNAL_TIMEOUT_S = 10.0
 
-WORKERS_AT_ONCE = 4
+MAX_STARTING_WORKERS = 4
 """Dozens of workers that load Python at the same time would delay the election of a leader."""
 
-STATE_AFTER: dict[int, ProcessState] = {
+STATE_BY_SIGNAL: dict[int, ProcessState] = {
     signal.SIGKILL: ProcessState.GONE,
     signal.SIGSTOP: ProcessState.PAUSED,
     signal.SIGCONT: ProcessState.RUNNING,
 }
 
 
-class Launch(Enum):
-    """What `Machines.launch` has done with a node."""
+class LaunchStatus(Enum):
+    """What `Backend.launch` has done with a node."""
 
     STARTED = "it has a new process"
     WAITING = "a later call will start it"
 
 
-class Machines(Protocol):
+class Backend(Protocol):
     """The machines on which the nodes of one cluster run, for one step of the launcher."""
 
     async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
@@ -58,14 +58,14 @@ class Machines(Protocol):
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
-    ) -> Mapping[str, Launch | StartFailed]:
+    ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Start the nodes that are down, each at most once. Call this again and again: it also notices failed starts.
 
         Nodes that already run are not in the result.
         """
 
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
-        """Send a signal of STATE_AFTER to nodes, and wait for its effect. Return the nodes that have got it."""
+        """Send a signal of STATE_BY_SIGNAL to nodes, and wait for its effect. Return the nodes that have got it."""
 
     async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
         """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran.
@@ -82,8 +82,8 @@ class Machines(Protocol):
         """Release what this object holds. The nodes continue to run."""
 
 
-class ThisMachine:
-    """The `Machines` of a local cluster. `record` is None if it is damaged."""
+class LocalBackend:
+    """The `Backend` of a local cluster. `record` is None if it is damaged."""
 
     def __init__(
         self, directory: ClusterDirectory, record: ClusterRecord | None, progress: Callable[[str], None]
@@ -96,30 +96,32 @@ class ThisMachine:
         self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
 
     async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
-        """See `Machines`. Raises CliError if one of the nodes runs on another machine that has the same files."""
+        """See `Backend`. Raises CliError if one of the nodes runs on another machine that has the same files."""
         self._directory.check_here(names)
         return ()
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
-    ) -> Mapping[str, Launch | StartFailed]:
-        """See `Machines`."""
+    ) -> Mapping[str, LaunchStatus | StartFailed]:
+        """See `Backend`."""
         if not self._labels:
-            self._labels = resource_split.node_labels(self._directory, record, [node.name for node in nodes])
+            self._labels = resource_split.assign_labels(
+                self._directory, record, [node.name for node in nodes]
+            )
         self._loading = [node for node in self._loading if node in nodes and not is_listening(node.port)]
-        results: dict[str, Launch | StartFailed] = {}
+        results: dict[str, LaunchStatus | StartFailed] = {}
         for node in nodes:
             try:
                 if node.name in self._processes:
                     self._check_runs(node.name)
                 elif (process := self._directory.running(node.name)) is not None:
                     if is_ending(process):  # it was just killed, and still has its ports and its lock
-                        results[node.name] = Launch.WAITING
-                elif node.worker and len(self._loading) >= WORKERS_AT_ONCE:
-                    results[node.name] = Launch.WAITING
+                        results[node.name] = LaunchStatus.WAITING
+                elif node.worker and len(self._loading) >= MAX_STARTING_WORKERS:
+                    results[node.name] = LaunchStatus.WAITING
                 else:
                     self._spawn(record, node, moved)
-                    results[node.name] = Launch.STARTED
+                    results[node.name] = LaunchStatus.STARTED
             except StartFailed as failure:
                 results[node.name] = failure
         return results
@@ -130,10 +132,12 @@ class ThisMachine:
         # Do not leave this to raftd. If no other member knows an earlier start, its join file lets it begin again,
         # empty or from the old backup. That is always so in a cluster with a single member.
         if record.complete and node in record.members and not directory.has_store(name):
-            raise start_errors.lost_store(directory, record, name)
+            raise start_errors.lost_store_error(directory, record, name)
         labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
-        run = spawn.raftd()["run", *spawn.run_options(directory, record, node), *labels, *["--moved"] * moved]
-        environment = spawn.node_environment(directory.mark(record, name))
+        run = spawn.raftd()[
+            "run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved
+        ]
+        environment = spawn.build_environment(directory.mark(record, name))
         try:
             process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
             self._processes[name] = process
@@ -143,7 +147,7 @@ class ThisMachine:
             if name in self._processes:  # the disk is full, for example: then the node cannot work either
                 self._processes[name].kill()
                 self._processes[name].wait()
-            raise start_errors.not_spawned(name, error) from error
+            raise start_errors.spawn_error(name, error) from error
         if node.worker:
             self._loading.append(node)
 
@@ -152,19 +156,19 @@ class ThisMachine:
         code = self._processes[name].poll()
         # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
         if code is not None and self._directory.running(name) is None:
-            raise start_errors.ended_early(self._directory, name, code)
+            raise start_errors.early_exit_error(self._directory, name, code)
 
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
-        """See `Machines`."""
+        """See `Backend`."""
         running = {name: self._directory.running(name) for name in names}
         changed = {
             name: process for name, process in running.items() if process and send_signal(process, number)
         }
-        await _until_state(changed.values(), STATE_AFTER[number], SIGNAL_TIMEOUT_S)
+        await _until_state(changed.values(), STATE_BY_SIGNAL[number], SIGNAL_TIMEOUT_S)
         return list(changed)
 
     async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
-        """See `Machines`."""
+        """See `Backend`."""
         directory, record = self._directory, self._record
         ending = {name: process for name in names if (process := directory.running(name)) is not None}
         others = [name for name in directory.processes() if name not in ending and directory.running(name)]
@@ -178,14 +182,14 @@ class ThisMachine:
             directory.forget_process(name)
         if record is not None:
             marks = [directory.mark(record, name) for name in record.names if name not in others]
-            await _kill_after(marked_with(MARK_VARIABLE, marks), LEFTOVER_GRACE_S)
+            await _kill_after(marked_with(MARK_VARIABLE, marks), ORPHAN_GRACE_S)
         return list(ending)
 
     async def delete(self, names: Collection[str]) -> None:
-        """See `Machines`. There are none."""
+        """See `Backend`. There are none."""
 
     def close(self) -> None:
-        """See `Machines`."""
+        """See `Backend`."""
         for process in self._processes.values():
             if process.poll() is None:
                 process.returncode = 0  # the node continues alone; otherwise Popen would warn about that

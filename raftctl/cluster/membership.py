@@ -20,17 +20,17 @@ from raftd.errors import ExitCode
 LEADER = "leader"
 """The word that means the current leader wherever a command takes the name of a node."""
 
-ANSWER_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 """How long to wait for the answer of one node."""
 
-SLOW_ANSWER_S = 10.0
+SLOW_PROBE_TIMEOUT_S = 10.0
 """The same, if a slow node must not count as down. A node that is down refuses the connection at once."""
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-async def named(client: AsyncClient, word: str, timeout_s: float = ANSWER_S) -> str:
+async def resolve_node(client: AsyncClient, word: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
     """Return the name of the leader for the word ``leader``, and any other word unchanged.
 
     This does not wait for an election. If no node leads now, it raises the error that says why (exit code 4).
@@ -46,7 +46,9 @@ async def named(client: AsyncClient, word: str, timeout_s: float = ANSWER_S) -> 
     return members.answered_by
 
 
-async def all_named(client: AsyncClient, words: Sequence[str], timeout_s: float = ANSWER_S) -> list[str]:
+async def resolve_nodes(
+    client: AsyncClient, words: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
+) -> list[str]:
     """Return the names that these words mean, each once. A word may be a list with commas, such as ``leader,n2``.
 
     Raises:
@@ -55,10 +57,10 @@ async def all_named(client: AsyncClient, words: Sequence[str], timeout_s: float 
     if any(not word.strip(",") for word in words):
         raise UsageError("the name of a node is empty", "n1, n2 or leader")
     parts = dict.fromkeys(part for word in words for part in word.split(",") if part)
-    return list(dict.fromkeys([await named(client, part, timeout_s) for part in parts]))
+    return list(dict.fromkeys([await resolve_node(client, part, timeout_s) for part in parts]))
 
 
-async def answer_of(client: AsyncClient, node: str, timeout_s: float = ANSWER_S) -> NodeInfo | None:
+async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
     """Return what the node with this name or address says about itself; None if it is unknown or does not answer."""
     try:
         return await client.admin.node_info(node, timeout_s=timeout_s)
@@ -91,11 +93,11 @@ def check_name_is_free(members: Membership, name: str) -> None:
 # --- adding ----------------------------------------------------------------------------------------------------------
 
 
-class NotAdded(CliError):
+class AddRejected(CliError):
     """The request to add a member has failed, and certainly has had no effect."""
 
 
-class Added(Record):
+class AddResult(Record):
     """The result of `add_member`.
 
     Attributes:
@@ -118,7 +120,7 @@ async def add_member(
     old: str = "",
     force: bool = False,
     is_own: bool = False,
-) -> Added:
+) -> AddResult:
     """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
 
     Args:
@@ -128,7 +130,7 @@ async def add_member(
         is_own: the caller has created the node for this change. So if it is a member, an earlier call has added it.
 
     Raises:
-        NotAdded: the cluster has refused the node. After any other error, the node may be a member.
+        AddRejected: the cluster has refused the node. After any other error, the node may be a member.
     """
     before, index = await client.admin.members(), None
     if (known := before.member(name)) is not None:
@@ -147,7 +149,7 @@ async def add_member(
         except errors.OutcomeUnknown:
             raise
         except errors.RaftdError as error:
-            raise NotAdded(error.message, error.try_, error.exit_code) from error
+            raise AddRejected(error.message, error.try_, error.exit_code) from error
 
     goal = 0  # when the new node has applied this entry, it knows the members, and can fetch blobs from them
 
@@ -159,19 +161,19 @@ async def add_member(
             return f"{name} is not a member yet"
         if (info := infos.get(name)) is None:
             return f"{name} does not answer"
-        if not learner and (reason := why_no_vote(members, name)):
+        if not learner and (reason := explain_non_voter(members, name)):
             leader, new = leading(infos.values()), members.member(name)
             if new and new.replaces and leader and info.last_applied >= (goal := goal or leader.last_applied):
                 return await _prepare_replacement(client, wait, new.replaces, name, force=force) or reason
-            return describe_catching_up(leader, name) or reason
+            return describe_catch_up(leader, name) or reason
         if info.last_applied < (index or 0):
             return f"{name} has applied {info.last_applied} of {index} log entries"
         return "" if info.slots_ready else f"{name} is still starting slots"
 
     members = await _until_members(client, wait, lacks)
     if members.member(old) is not None:  # it was the only voter, so no other one could have its blobs
-        return Added(store_id, index, await remove_member(client, wait, old, force=force))
-    return Added(store_id, index, await _until_removed(client, wait, old) if old else members)
+        return AddResult(store_id, index, await remove_member(client, wait, old, force=force))
+    return AddResult(store_id, index, await _until_removed(client, wait, old) if old else members)
 
 
 async def _prepare_replacement(client: AsyncClient, wait: Poller, old: str, new: str, *, force: bool) -> str:
@@ -192,7 +194,7 @@ async def _until_answers(client: AsyncClient, wait: Poller, name: str, address: 
 
     async def lacks() -> str:
         try:
-            answers.append(await client.admin.node_info(address, timeout_s=ANSWER_S))
+            answers.append(await client.admin.node_info(address, timeout_s=PROBE_TIMEOUT_S))
         except errors.Unavailable as error:
             return f"{name} has not started: {error.message}"
         return ""
@@ -211,7 +213,7 @@ async def wait_for_worker(client: AsyncClient, wait: Poller, name: str) -> NodeI
 
     async def lacks() -> str:
         try:
-            answers.append(await client.admin.node_info(name, timeout_s=ANSWER_S))
+            answers.append(await client.admin.node_info(name, timeout_s=PROBE_TIMEOUT_S))
         except errors.NodeNotFound:
             return f"{name} has not registered"
         return "" if answers[-1].slots_ready else f"{name} is still starting slots"
@@ -224,7 +226,7 @@ async def promote_member(client: AsyncClient, wait: Poller, name: str) -> Member
     """Make a learner a voter when it has caught up, and wait until it votes. Return all members afterwards."""
 
     async def lacks(members: Membership) -> str:
-        return why_no_vote(members, name)
+        return explain_non_voter(members, name)
 
     known = (await client.admin.members()).member(name)
     if known is None or not known.voter:
@@ -233,7 +235,7 @@ async def promote_member(client: AsyncClient, wait: Poller, name: str) -> Member
     return await _until_members(client, wait, lacks)
 
 
-def why_no_vote(members: Membership, name: str) -> str:
+def explain_non_voter(members: Membership, name: str) -> str:
     """Return why a node is not a voter yet, as text for the user; empty if it is a voter."""
     member = members.member(name)
     if member is None:
@@ -243,7 +245,7 @@ def why_no_vote(members: Membership, name: str) -> str:
     return "the change is not complete yet" if members.joint else ""
 
 
-def describe_catching_up(leader: NodeInfo | None, name: str) -> str:
+def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
     """Return how much of the log a learner has, as text for the user; empty if no leader knows the learner."""
     if leader is None or (peer := next((one for one in leader.peers if one.name == name), None)) is None:
         return ""
@@ -272,9 +274,9 @@ async def remove_member(
     members = await client.admin.members()
     if members.member(name) is not None:
         if members.leads and not force:  # without a leader, the request fails and says why
-            infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_ANSWER_S)
+            infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, wake)
-            await count_lacking(client, wait, name)
+            await decommission(client, wait, name)
         wait.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
             await client.admin.remove_member(name, force=force, timeout_s=wait.left_s)
@@ -283,20 +285,20 @@ async def remove_member(
     return await _until_removed(client, wait, name, force=force)
 
 
-class Lacking(Record):
+class ReplicaDeficit(Record):
     """How many blobs and outputs of a member have too few copies elsewhere. None: it has not handed over its output."""
 
     blob_count: int = 0
     output_count: int | None = None
 
 
-async def count_lacking(client: AsyncClient, wait: Poller, name: str, successor: str = "") -> Lacking:
+async def decommission(client: AsyncClient, wait: Poller, name: str, successor: str = "") -> ReplicaDeficit:
     """Wait until the other voters have the blobs and the output of a node. Return what still lacks copies.
 
     Raises:
         InvalidChange: it is still a member, and must not be removed.
     """
-    lacking = Lacking()
+    lacking = ReplicaDeficit()
 
     async def lacks() -> str:
         nonlocal lacking
@@ -309,10 +311,10 @@ async def count_lacking(client: AsyncClient, wait: Poller, name: str, successor:
 
 async def _check_departure(
     client: AsyncClient, wait: Poller, name: str, successor: str
-) -> tuple[str, Lacking]:
+) -> tuple[str, ReplicaDeficit]:
     """Return what the check still does (empty if it is done), and what lacks copies."""
     is_done, count, output_count = await client.admin.check_departure(name, successor)
-    lacking = Lacking(count, output_count)
+    lacking = ReplicaDeficit(count, output_count)
     if is_done:
         return "", lacking
     wait.restart()  # the leader ends the check if the transfers make no progress
@@ -350,12 +352,14 @@ async def _until_removed(client: AsyncClient, wait: Poller, name: str, *, force:
         if not index and members.answered_by in infos:
             index = infos[members.answered_by].last_applied
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
-        return why_still_needed(name, members, has_applied, force=force)
+        return explain_pending_removal(name, members, has_applied, force=force)
 
     return await _until_members(client, wait, lacks, needs_leader=not force)
 
 
-def why_still_needed(name: str, members: Membership, has_applied: Mapping[str, bool], *, force: bool) -> str:
+def explain_pending_removal(
+    name: str, members: Membership, has_applied: Mapping[str, bool], *, force: bool
+) -> str:
     """Return why a removed member may not be stopped yet, as text for the user; empty if it may.
 
     A majority of the remaining voters must have applied the removal. Until then, the removed node may be the only one
@@ -375,7 +379,7 @@ def why_still_needed(name: str, members: Membership, has_applied: Mapping[str, b
     return f"{sum(answers)} of {len(members.voters)} voters have applied the removal of {name}"
 
 
-async def wait_until_forgotten(client: AsyncClient, wait: Poller, name: str) -> None:
+async def wait_for_name_release(client: AsyncClient, wait: Poller, name: str) -> None:
     """Wait until the name of a removed member is free: until its lease, and those of its tasks, have ended."""
 
     async def lacks() -> str:
@@ -397,8 +401,8 @@ async def remove_worker(client: AsyncClient, wait: Poller, name: str, *, is_dead
         try:
             with suppress(errors.NodeNotFound):  # the record is deleted already
                 if is_dead:
-                    await client.admin.declare_node_dead(name, timeout_s=ANSWER_S)
-                await client.admin.forget_node(name, timeout_s=ANSWER_S)
+                    await client.admin.declare_node_dead(name, timeout_s=PROBE_TIMEOUT_S)
+                await client.admin.forget_node(name, timeout_s=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
             return f"{name} does not run, but the cluster still lists it: {error.message}"
         return ""
@@ -418,7 +422,7 @@ async def _until_members(
 
     async def look() -> str:
         nonlocal members
-        members = await client.admin.members(timeout_s=ANSWER_S)
+        members = await client.admin.members(timeout_s=PROBE_TIMEOUT_S)
         return await lacks(members) if members.leads or not needs_leader else "there is no leader"
 
     await wait.until(look)

@@ -14,11 +14,11 @@ from raftctl.errors import UsageError
 
 LOCK_TIMEOUT_S = 10.0
 
-Pair = tuple[str, str]
+Cut = tuple[str, str]
 """(from, to): messages from the first node to the second are dropped."""
 
 
-def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Pair]:
+def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]:
     """Return the cuts between these groups. The other nodes of `names` form one more group.
 
     Raises:
@@ -34,13 +34,13 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Pair
     return cuts
 
 
-def around(chosen: Collection[str], names: Sequence[str]) -> set[Pair]:
+def isolate(chosen: Collection[str], names: Sequence[str]) -> set[Cut]:
     """Return the cuts that isolate each of the chosen nodes from all other nodes of `names`."""
     return {pair for pair in permutations(names, 2) if pair[0] in chosen or pair[1] in chosen}
 
 
-def write(
-    directory: ClusterDirectory, *, add: Iterable[Pair] = (), remove: Iterable[Pair] = (), clear: bool = False
+def update_cuts(
+    directory: ClusterDirectory, *, add: Iterable[Cut] = (), remove: Iterable[Cut] = (), clear: bool = False
 ) -> None:
     """Change the cuts of a cluster. When this returns, the change holds for all nodes, also for those that start later.
 
@@ -60,21 +60,21 @@ def write(
             directory.cuts_file.unlink(missing_ok=True)  # this works on a full disk, too
 
 
-def sides(cuts: Iterable[Pair], names: Sequence[str]) -> list[list[str]] | None:
+def find_exact_groups(cuts: Iterable[Cut], names: Sequence[str]) -> list[list[str]] | None:
     """Return the groups that ``partition`` would need to make exactly these cuts; None if it cannot make them."""
     found = set(cuts)
-    groups = separated_groups(found, names)
+    groups = connected_components(found, names)
     return groups if _between(groups) == found else None
 
 
-def in_words(cuts: Iterable[Pair], names: Sequence[str]) -> str:
+def format_cuts(cuts: Iterable[Cut], names: Sequence[str]) -> str:
     """Return the cuts as text for the user; empty if there are none.
 
     ``n1 n2 | n3 n4 n5`` are groups that cannot reach each other. ``n1 -> n2`` means that only messages from n1 to n2
     are dropped.
     """
     found = set(cuts)
-    groups = separated_groups(found, names)
+    groups = connected_components(found, names)
     words = [" | ".join(" ".join(group) for group in groups)] if len(groups) > 1 else []
     for sender, receiver in sorted(found - _between(groups)):
         if (receiver, sender) not in found:
@@ -84,7 +84,7 @@ def in_words(cuts: Iterable[Pair], names: Sequence[str]) -> str:
     return ", ".join(words)
 
 
-def separated_groups(cuts: set[Pair], names: Sequence[str]) -> list[list[str]]:
+def connected_components(cuts: set[Cut], names: Sequence[str]) -> list[list[str]]:
     """Return the groups of nodes between which the cuts drop all messages."""
     left, groups = list(names), []
     while left:
@@ -97,12 +97,12 @@ def separated_groups(cuts: set[Pair], names: Sequence[str]) -> list[list[str]]:
     return groups
 
 
-def _between(groups: Sequence[Sequence[str]]) -> set[Pair]:
+def _between(groups: Sequence[Sequence[str]]) -> set[Cut]:
     """Return every pair of nodes in different groups, in both directions."""
     return {pair for one, other in permutations(groups, 2) for pair in product(one, other)}
 
 
-def isolated(cuts: Iterable[Pair], names: Sequence[str]) -> list[str]:
+def find_isolated(cuts: Iterable[Cut], names: Sequence[str]) -> list[str]:
     """Return the nodes that are cut off from all other nodes. One cut direction is enough."""
     cut = {frozenset(pair) for pair in cuts}
     return [name for name in names if all({name, other} in cut for other in names if other != name)]

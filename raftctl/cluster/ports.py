@@ -1,6 +1,6 @@
 """The ports of local clusters.
 
-A node has three ports: for clients, for other nodes, and for metrics (`ports_of`). In this module, the port of a node
+A node has three ports: for clients, for other nodes, and for metrics (`node_ports`). In this module, the port of a node
 is the first. A node keeps its ports as long as no other program takes one. Ports are chosen outside of the range that
 the system uses for outgoing connections: while a cluster is stopped, any connection could take a port of that range.
 """
@@ -20,35 +20,35 @@ from raftctl.errors import CliError
 from raftd.base.addresses import MAX_PORT, node_port
 
 PORTS = range(10_000, MAX_PORT - 1)
-OUTGOING_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-OUTGOING = range(32_768, 65_536)
-"""The ports for outgoing connections if OUTGOING_FILE does not exist: the defaults of Linux, macOS and the BSDs."""
-LAST_TRIES = 1_000
+EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+DEFAULT_EPHEMERAL_RANGE = range(32_768, 65_536)
+"""The ports for outgoing connections if EPHEMERAL_RANGE_FILE does not exist: the defaults of Linux, macOS and the BSDs."""
+FALLBACK_ATTEMPTS = 1_000
 """How often to let the system choose a port after all ports in `PORTS` were tried."""
 
 
-def ports_of(port: int) -> tuple[int, int, int]:
+def node_ports(port: int) -> tuple[int, int, int]:
     """Return the ports of a node: for clients, for other nodes, and for metrics."""
     return port, node_port(port), port + 2
 
 
 def metrics_address(node: NodeRecord) -> str:
     """Return the address at which Prometheus can read the metrics of a node, if the cluster has metrics."""
-    return f"{HOST}:{ports_of(node.port)[2]}"
+    return f"{HOST}:{node_ports(node.port)[2]}"
 
 
 @contextmanager
-def chosen_ports(count: int, timeout_s: float) -> Iterator[tuple[int, ...]]:
+def reserve_ports(count: int, timeout_s: float) -> Iterator[tuple[int, ...]]:
     """Yield free ports that no cluster of this user has.
 
     The ``with`` block must write the ports to the record of a cluster. Until the block ends, no other command chooses
     ports. Wait for that command for at most `timeout_s` seconds.
     """
     with exclusive(".ports", timeout_s, "the list of ports"):
-        yield free_ports(count, _ports_of_clusters())
+        yield find_free_ports(count, _ports_of_clusters())
 
 
-def free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ...]:
+def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ...]:
     """Return free ports for `count` nodes. None of their ports is in `reserved`.
 
     Another program may still take one of them.
@@ -63,7 +63,7 @@ def free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ...]:
             if not _bind(first, candidate):
                 first.close()
                 continue
-            port, *others = ports_of(first.getsockname()[1])
+            port, *others = node_ports(first.getsockname()[1])
             if {port, *others} & {*reserved}:
                 continue
             if all(_bind(held.enter_context(socket.socket()), other) for other in others):
@@ -91,9 +91,9 @@ def _bind(socket_: socket.socket, port: int) -> bool:
     return True
 
 
-def taken_port(port: int) -> int | None:
+def find_port_conflict(port: int) -> int | None:
     """Return which port of a node is used by another socket, to listen or for an outgoing connection; None if none."""
-    for one in ports_of(port):
+    for one in node_ports(port):
         with socket.socket() as probe:
             # Servers set this option too. Without it, a closed connection in TIME_WAIT would count as using the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -116,14 +116,14 @@ def _candidates() -> Iterator[int]:
     outside = list({*PORTS}.difference(_outgoing()))
     random.shuffle(outside)
     yield from outside
-    yield from itertools.repeat(0, LAST_TRIES)
+    yield from itertools.repeat(0, FALLBACK_ATTEMPTS)
 
 
 def _outgoing() -> range:
     try:
-        first, last = OUTGOING_FILE.read_text(encoding="ascii").split()
+        first, last = EPHEMERAL_RANGE_FILE.read_text(encoding="ascii").split()
     except OSError:
-        return OUTGOING
+        return DEFAULT_EPHEMERAL_RANGE
     return range(int(first), int(last) + 1)
 
 
@@ -136,5 +136,5 @@ def _ports_of_clusters() -> set[int]:
         except BrokenState:
             continue
         if record is not None:
-            found |= {port for node in record.nodes for port in ports_of(node.port)}
+            found |= {port for node in record.nodes for port in node_ports(node.port)}
     return found

@@ -15,13 +15,13 @@ from raftd.errors import RaftdError
 from raftd.security.join_file import WORKER
 
 ANSWER_S = 2.0
-REPAIR_S = 5.0
-SILENT = "does not answer"
+REPAIR_TIMEOUT_S = 5.0
+UNREACHABLE = "does not answer"
 NOT_STARTED = "is not started yet"
 _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows": "follow"}
 
 
-async def ask_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
+async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
     """Ask nodes for their state, all at the same time. Return the answers by name."""
     infos = {}
 
@@ -46,15 +46,15 @@ async def _listens(node: NodeRecord) -> bool:
     return node.worker or await asyncio.to_thread(is_listening, node.port, node.host)
 
 
-async def not_serving(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
+async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
     """Return the nodes that do not serve yet. A local worker only has to listen: it answers only through members."""
     local_workers = [node for node in nodes if node.worker and not node.ssh]
-    serving = {*await ask_nodes(client, [node for node in nodes if node not in local_workers])}
+    serving = {*await probe_nodes(client, [node for node in nodes if node not in local_workers])}
     serving |= {node.name for node in local_workers if is_listening(node.port)}
     return [node.name for node in nodes if node.name not in serving]
 
 
-async def after_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
+async def wait_for_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
     """Return a view for a check. Wait briefly if blobs have too few copies, which is normal after ``node add``."""
     view = await look()
 
@@ -65,11 +65,11 @@ async def after_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterVi
 
     if view.status.blobs_with_too_few_copies and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs
-            await Poller(REPAIR_S).until(lacks, pause_s=REPAIR_S / 20)
+            await Poller(REPAIR_TIMEOUT_S).until(lacks, pause_s=REPAIR_TIMEOUT_S / 20)
     return view
 
 
-def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:
+def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:
     """Return what a node lacks, such as ``does not answer``; empty if it is ready.
 
     Args:
@@ -77,7 +77,7 @@ def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) ->
         index: the last log entry that the node must have applied.
     """
     if info is None:
-        return SILENT
+        return UNREACHABLE
     if leader is None:
         return f"follows {info.leader}, which is not the leader" if info.leader else "knows no leader"
     if info.leader != leader.name or info.term != leader.term:
@@ -87,7 +87,7 @@ def why_not_ready(info: NodeInfo | None, leader: NodeInfo | None, index: int) ->
     return "" if info.slots_ready else "is still starting slots"
 
 
-def sentence(missing: Mapping[str, str]) -> str:
+def format_reasons(missing: Mapping[str, str]) -> str:
     """Return what nodes lack as a sentence, such as ``n1, n2 do not answer; n3 knows no leader``."""
     by_lack: dict[str, list[str]] = {}
     for name, lack in missing.items():

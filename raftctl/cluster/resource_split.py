@@ -24,7 +24,7 @@ class Share(Record):
     gpus: tuple[str, ...] = ()
 
 
-class Shares(Record):
+class ResourceSplit(Record):
     """The contents of ``shares.json``.
 
     Attributes:
@@ -36,7 +36,7 @@ class Shares(Record):
     nodes: Mapping[str, Share]
 
 
-def node_labels(
+def assign_labels(
     directory: ClusterDirectory, record: ClusterRecord, starting: Collection[str]
 ) -> dict[str, dict[str, str]]:
     """Give shares to the nodes that are about to start, and return the labels of each node. Hold the cluster's lock.
@@ -49,7 +49,9 @@ def node_labels(
     given = read_labels(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.running(name) is None}
     before = None if down == set(record.names) else _read(directory)
-    shares = divide(before or Shares(_whole(given, directory, record), {}), record, down, starting)
+    shares = split_resources(
+        before or ResourceSplit(_whole(given, directory, record), {}), record, down, starting
+    )
     if shares != before:
         write_json(directory.shares_file, shares)
     return {
@@ -58,7 +60,9 @@ def node_labels(
     }
 
 
-def divide(before: Shares, record: ClusterRecord, down: Collection[str], starting: Collection[str]) -> Shares:
+def split_resources(
+    before: ResourceSplit, record: ClusterRecord, down: Collection[str], starting: Collection[str]
+) -> ResourceSplit:
     """Divide what the other nodes do not have among those that start, and those that have never had a share."""
     replaced = {node.replaces for node in record.nodes}
     shares, takers = {}, []
@@ -73,7 +77,7 @@ def divide(before: Shares, record: ClusterRecord, down: Collection[str], startin
     gpus = tuple(gpu for gpu in before.whole.gpus if all(gpu not in share.gpus for share in shares.values()))
     for position, name in enumerate(takers):
         shares[name] = Share(memory_mib // len(takers), gpus[position :: len(takers)])
-    return Shares(before.whole, shares)
+    return ResourceSplit(before.whole, shares)
 
 
 def has_share(directory: ClusterDirectory, name: str) -> bool:
@@ -82,10 +86,10 @@ def has_share(directory: ClusterDirectory, name: str) -> bool:
     return shares is not None and shares.nodes.get(name, Share()) != Share()
 
 
-def _read(directory: ClusterDirectory) -> Shares | None:
+def _read(directory: ClusterDirectory) -> ResourceSplit | None:
     """Return the shares; None if no node has got one yet."""
     try:
-        return decode(read_small(directory.shares_file), Shares)
+        return decode(read_small(directory.shares_file), ResourceSplit)
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:

@@ -63,14 +63,14 @@ def spawn(
         )
 
 
-def common_options(options: ClusterOptions) -> list[str]:
+def build_common_args(options: ClusterOptions) -> list[str]:
     """Return the options of ``raftd run`` that are the same on this machine and on hosts."""
     # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
     words = [f"--allow={kind}" for kind in options.allow or ("",)]
     return words if options.log_format == "text" else [*words, f"--log-format={options.log_format}"]
 
 
-def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
+def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
     """Return the options of ``raftd run`` for a node of a local cluster."""
     options = record.options
     words = [
@@ -79,7 +79,7 @@ def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRe
         f"--advertise={node.address}",
         "--one-machine",
         f"--slots={record.slots_of(node)}",
-        *common_options(options),
+        *build_common_args(options),
     ]
     if options.fault_injection:
         words.append(f"--cuts-file={directory.cuts_file}")
@@ -94,7 +94,7 @@ def run_options(directory: ClusterDirectory, record: ClusterRecord, node: NodeRe
     return [*words, *(f"--peer={one.word}" for one in others)]
 
 
-def node_environment(mark: str) -> dict[str, str]:
+def build_environment(mark: str) -> dict[str, str]:
     """Return the environment of a node: that of this process, without variables that configure raftd or raftctl."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
     search_path = _search_path(kept.get("PYTHONPATH", ""))

@@ -47,7 +47,7 @@ def _ssh() -> BaseCommand:
     return local[program].with_env(**{**os.environ, "SSH_ASKPASS_REQUIRE": "never"})
 
 
-def host_name(target: str) -> str:
+def resolve_host(target: str) -> str:
     """Return the real name of ``[USER@]HOST``, which may be an alias in the user's settings. This does not connect."""
     _, text, _ = _ssh()["-G", target].run(retcode=None)  # if the settings are wrong, connecting will say so
     names = (line.removeprefix("hostname ") for line in text.splitlines() if line.startswith("hostname "))

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from raftctl.cluster.readiness import NOT_STARTED, SILENT, sentence
+from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, after_failed_entry, after_lost_majority
@@ -16,7 +16,7 @@ from raftctl.errors import CliError, is_full, system_error
 from raftd.base import last_error
 from raftd.errors import ExitCode, Remedy
 
-AGAIN = "fix the cause, then run the same command again"
+RETRY_HINT = "fix the cause, then run the same command again"
 
 _TAIL_LIMIT_BYTES = 64 * 1024
 _MIN_FREE_BYTES = 4096
@@ -43,12 +43,12 @@ class HostFailed(StartFailed):
     """The host of a node cannot be reached or used."""
 
 
-class NotStarted(StartFailed):
+class NodesFailed(StartFailed):
     """The errors of several nodes that did not start."""
 
     def __init__(self, failures: Sequence[StartFailed]) -> None:
         try_ = "; ".join(dict.fromkeys(one.try_ for one in failures if not isinstance(one, HostFailed)))
-        super().__init__(failures[0].node, _joined(failures), failures[0].log_lines, try_ or AGAIN)
+        super().__init__(failures[0].node, _joined(failures), failures[0].log_lines, try_ or RETRY_HINT)
         self._failures, self.details = tuple(failures), _host_lines(failures)
 
     @property
@@ -57,7 +57,7 @@ class NotStarted(StartFailed):
         return self._failures
 
 
-class NotReady(NotStarted):
+class NotReady(NodesFailed):
     """Nodes were not ready in time. They continue to run. Exit code 124.
 
     Args:
@@ -68,19 +68,21 @@ class NotReady(NotStarted):
     def __init__(
         self, directory: ClusterDirectory, missing: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
-        super().__init__([*failures, *(late(directory, name, lack) for name, lack in missing.items())])
-        self.message = f"not ready in time: {sentence(missing)}" + (
+        super().__init__(
+            [*failures, *(timeout_error(directory, name, lack) for name, lack in missing.items())]
+        )
+        self.message = f"not ready in time: {format_reasons(missing)}" + (
             f"; {_joined(failures)}" if failures else ""
         )
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.try_ = "run the same command again, with a longer --timeout"
-        if silent := [name for name, lack in missing.items() if lack == SILENT]:
+        if silent := [name for name, lack in missing.items() if lack == UNREACHABLE]:
             self.try_ += f", or raftctl node restart {' '.join(silent)}"
             if directory.on_hosts():
                 self.try_ += "; a firewall must let the port of each node through, and the next one"
 
 
-class Degraded(NotStarted):
+class Degraded(NodesFailed):
     """A cluster whose nodes did not all start. Exit code 7, or 4 if too few members run for a quorum."""
 
     def __init__(self, record: ClusterRecord, failures: Sequence[StartFailed]) -> None:
@@ -105,7 +107,7 @@ class HostsFailed(CliError):
     """A step has failed on some hosts, so the states of their nodes are not known. Exit code 4."""
 
     def __init__(self, what: str, failures: Sequence[StartFailed]) -> None:
-        super().__init__(f"{what}; {_joined(failures)}", AGAIN, ExitCode.UNAVAILABLE)
+        super().__init__(f"{what}; {_joined(failures)}", RETRY_HINT, ExitCode.UNAVAILABLE)
         self.details = _host_lines(failures)
 
 
@@ -120,18 +122,18 @@ def _host_lines(failures: Sequence[StartFailed]) -> tuple[str, ...]:
     return tuple(f"{one.message}; try: {one.try_}" for one in failures if isinstance(one, HostFailed))
 
 
-def last_lines(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
+def read_log_tail(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
     """Return the last lines that a node has written to stderr since its last start, or else those of its log file."""
     lines = _tail(directory.stderr(node_name), count) or _tail(directory.log(node_name), count)
     return tuple(lines)
 
 
-def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
+def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
     """Return the error for a node whose process has ended with this code (negative: the signal; None: not known)."""
     how = ""
     if exit_code is not None:
         how = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
-    log_lines = last_lines(directory, node_name)
+    log_lines = read_log_tail(directory, node_name)
     error = last_error.read(directory.error_file(node_name))
     message = f"{node_name} exited during its start{how}" + (f": {error.message}" if error else "")
     if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
@@ -156,21 +158,21 @@ def ended_early(directory: ClusterDirectory, node_name: str, exit_code: int | No
     return StartFailed(node_name, message, shown, try_)
 
 
-def late(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
+def timeout_error(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
     """Return the error for a node that runs, but was not ready in time. `lack` says why: ``does not answer``."""
-    advice = {SILENT: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
+    advice = {UNREACHABLE: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
     try_ = advice.get(lack, "raftctl cluster wait")
     message = f"{node_name} is not ready in time: it {lack}"
-    return StartFailed(node_name, message, last_lines(directory, node_name, 5), try_)
+    return StartFailed(node_name, message, read_log_tail(directory, node_name, 5), try_)
 
 
-def not_spawned(node_name: str, error: OSError) -> StartFailed:
+def spawn_error(node_name: str, error: OSError) -> StartFailed:
     """Return the error for a node whose process or files could not be created."""
     try_ = _try_with_space(node_name) if is_full(error) else ""
     return StartFailed(node_name, f"{node_name} cannot be started: {system_error(error)}", (), try_)
 
 
-def lost_store(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
+def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
     """Return the error for a member whose data directory is gone."""
     lost = {name for name in record.names if not directory.has_store(name)}
     message = (

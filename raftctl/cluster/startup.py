@@ -14,18 +14,25 @@ from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import leading
 from raftctl.cluster import join_files, start_errors
-from raftctl.cluster.machines import Launch, Machines
-from raftctl.cluster.readiness import NOT_STARTED, SILENT, ask_nodes, not_serving, sentence, why_not_ready
-from raftctl.cluster.start_errors import NotReady, NotStarted, StartFailed
+from raftctl.cluster.machines import Backend, LaunchStatus
+from raftctl.cluster.readiness import (
+    NOT_STARTED,
+    UNREACHABLE,
+    explain_unready,
+    find_unreachable,
+    format_reasons,
+    probe_nodes,
+)
+from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 
-EXCUSE_AFTER_S = 2.0
+PARTITION_GRACE_S = 2.0
 """After this time, stop waiting for nodes that fault injection has cut off: they may never become ready."""
 
 
 @dataclass(slots=True)
-class Outcome:
+class StartResult:
     """The result of a start.
 
     Attributes:
@@ -43,7 +50,7 @@ class Outcome:
     created: bool = False
 
 
-class Until(Enum):
+class Stage(Enum):
     """How long a start waits for each node that has not failed."""
 
     LAUNCHED = "it has a process"
@@ -64,7 +71,7 @@ class Startup:
         self,
         directory: ClusterDirectory,
         record: ClusterRecord,
-        machines: Machines,
+        machines: Backend,
         wait: Poller,
         moved: bool,
     ) -> None:
@@ -75,19 +82,19 @@ class Startup:
         self._moved = moved
         self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
-        self._outcome = Outcome()
+        self._outcome = StartResult()
         self._index = 0  # the last log entry that the nodes must have applied; 0: not known yet
 
     async def run(
-        self, names: Sequence[str], until: Until, resumed: Sequence[str], unusable: Sequence[StartFailed]
-    ) -> Outcome:
+        self, names: Sequence[str], until: Stage, resumed: Sequence[str], unusable: Sequence[StartFailed]
+    ) -> StartResult:
         """Start these nodes, and wait for them. `resumed` are nodes that count as started, too.
 
         Args:
             unusable: the nodes whose machines cannot start them.
 
         Raises:
-            NotReady: nodes were late. With `Until.READY`, they only count as failed if the others are a quorum.
+            NotReady: nodes were late. With `Stage.READY`, they only count as failed if the others are a quorum.
         """
         directory, record, failures = self._directory, self._record, self._failures
         members = [node for node in map(record.node, names) if not node.worker]
@@ -96,7 +103,7 @@ class Startup:
         self._note_failures(unusable)
         async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
             if workers and not directory.invitation_file.exists():
-                await self._wait_for(client, members, Until.SERVING)
+                await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
             await self._wait_for(client, members + workers, until)
         started = {*resumed, *self._started} - failures.keys()
@@ -104,38 +111,38 @@ class Startup:
         self._outcome.failures = [failures[name] for name in record.names if name in failures]
         return self._outcome
 
-    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], until: Until) -> None:
+    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], until: Stage) -> None:
         record, missing = self._record, dict[str, str]()
-        excuse_at_s = time.monotonic() + EXCUSE_AFTER_S
+        excuse_at_s = time.monotonic() + PARTITION_GRACE_S
 
         async def lacks() -> str:
             nonlocal missing
             waiting = await self._launch(nodes)
             left = [node for node in nodes if node.name not in self._failures]
-            self._outcome = Outcome()  # forget the leader and the cuts of the last round
-            if waiting or until is Until.LAUNCHED:
+            self._outcome = StartResult()  # forget the leader and the cuts of the last round
+            if waiting or until is Stage.LAUNCHED:
                 missing = dict.fromkeys(waiting, NOT_STARTED)
-            elif until is Until.SERVING or not record.has_quorum_without(self._failures):
-                missing = dict.fromkeys(await not_serving(client, left), SILENT)
+            elif until is Stage.SERVING or not record.has_quorum_without(self._failures):
+                missing = dict.fromkeys(await find_unreachable(client, left), UNREACHABLE)
             else:
                 missing = await self._not_ready(client, left, excuses=time.monotonic() >= excuse_at_s)
             ready = f"{len(left) - len(missing)} of {len(left)} nodes ready"
-            return f"{ready}; {sentence(missing)}" if missing else ""
+            return f"{ready}; {format_reasons(missing)}" if missing else ""
 
         try:
             await self._wait.until(lacks)
         except WaitTimedOut:
-            works = until is Until.READY and record.has_quorum_without({*self._failures, *missing})
+            works = until is Stage.READY and record.has_quorum_without({*self._failures, *missing})
             if not (works and record.complete):
                 raise NotReady(self._directory, missing, list(self._failures.values())) from None
             for name, lack in missing.items():
-                self._failures[name] = start_errors.late(self._directory, name, lack)
+                self._failures[name] = start_errors.timeout_error(self._directory, name, lack)
 
     async def _not_ready(
         self, client: AsyncClient, nodes: Sequence[NodeRecord], *, excuses: bool
     ) -> dict[str, str]:
         """Return the nodes that are not ready, and what they lack. With `excuses`, leave out those that are cut off."""
-        infos = await ask_nodes(client, nodes)
+        infos = await probe_nodes(client, nodes)
         if (leader := leading(infos.values())) is not None:
             self._outcome.leader = leader.name
             # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
@@ -145,7 +152,7 @@ class Startup:
             info = infos.get(node.name)
             # If `node add` was interrupted before the cluster had added this node, it never becomes ready.
             is_outside = not node.joined and info is not None and info.membership == "joining"
-            if not is_outside and (lack := why_not_ready(info, leader, self._index)):
+            if not is_outside and (lack := explain_unready(info, leader, self._index)):
                 missing[node.name] = lack
         if missing and excuses and leader is not None:
             cut = {name for pair in self._directory.read_cuts() for name in pair}
@@ -159,7 +166,7 @@ class Startup:
         for name, result in (await self._machines.launch(self._record, left, moved=self._moved)).items():
             if isinstance(result, StartFailed):
                 self._note_failures([result])
-            elif result is Launch.WAITING:
+            elif result is LaunchStatus.WAITING:
                 waiting.append(name)
             else:
                 self._started.add(name)
@@ -173,4 +180,4 @@ class Startup:
         members = [node.name for node in self._record.members]
         is_new = self._record.on_hosts and not any(map(self._directory.has_store, members))
         if is_new and self._failures.keys() & members:  # the first start waits for all members
-            raise NotStarted(list(self._failures.values()))
+            raise NodesFailed(list(self._failures.values()))

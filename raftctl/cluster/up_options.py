@@ -28,7 +28,7 @@ LOG_FORMATS = ("text", "json")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UpRequest:
+class UpOptions:
     """The options of ``cluster up``.
 
     None means: keep the option of an existing cluster, or use the default for a new one.
@@ -40,7 +40,7 @@ class UpRequest:
         metrics: whether the nodes have metrics for Prometheus.
         log_format: one of LOG_FORMATS.
         backup: the backup from which a new cluster begins.
-        hosts: the nodes, if they are started over ssh (`raftctl.cluster.hosts.new_nodes`).
+        hosts: the nodes, if they are started over ssh (`raftctl.cluster.hosts.parse_hosts`).
         raftd: the program on these hosts.
     """
 
@@ -63,7 +63,7 @@ class UpRequest:
                 f"--log-format {self.log_format} is not a format", f"one of: {', '.join(LOG_FORMATS)}"
             )
 
-    def options(self) -> ClusterOptions:
+    def resolve(self) -> ClusterOptions:
         """Return the options of a new cluster. Raises OSError or UsageError if the settings file cannot be read."""
         text = b"" if self.config is None else read_small(self.config)
         try:
@@ -73,13 +73,13 @@ class UpRequest:
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
-            return self.changed(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
+            return self.apply_to(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
         slots = settings.slots
         if slots is None:
             slots = default_slots() if self.size == 1 and not self.workers else 1
-        return self.changed(ClusterOptions(slots, allow, config=digest, slow=self.slow))
+        return self.apply_to(ClusterOptions(slots, allow, config=digest, slow=self.slow))
 
-    def changed(self, options: ClusterOptions) -> ClusterOptions:
+    def apply_to(self, options: ClusterOptions) -> ClusterOptions:
         """Return these options with the changes that ``cluster restart`` can make.
 
         The kinds in `allow` are added to the kinds that are allowed already. If ALLOW_NONE is in `allow`, they replace
@@ -117,7 +117,7 @@ class UpRequest:
             if value:
                 raise UsageError(f"{option} is only for clusters on this machine", instead)
 
-    def check_met_by(self, record: ClusterRecord) -> None:
+    def check_matches(self, record: ClusterRecord) -> None:
         """Raise CliError (exit code 6) if an existing cluster differs from this request, or OldCluster."""
         has, members, workers = record.options, len(record.members), len(record.workers)
         problem, try_ = "", "raftctl node add, or raftctl node remove NODE"
@@ -133,11 +133,11 @@ class UpRequest:
             problem = f"with {count_of(members, 'node')}, not {self.size}"
         elif self.workers not in (None, workers):
             problem = f"with {count_of(workers, 'worker')}, not {self.workers}"
-        elif self.config is not None and self.options().config != has.config:
+        elif self.config is not None and self.resolve().config != has.config:
             problem, try_ = "with another settings file", new_cluster
         elif self.slow and not has.slow:
             problem, try_ = "with fast elections", new_cluster
-        elif self.changed(has) != has:
+        elif self.apply_to(has) != has:
             problem, try_ = "with other options", "to change them, give them to raftctl cluster restart"
         if problem:
             raise CliError(f"cluster {record.name!r} already exists, {problem}", try_, ExitCode.REJECTED)

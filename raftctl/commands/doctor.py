@@ -41,7 +41,7 @@ from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster import ports
-from raftctl.cluster.readiness import after_repairs
+from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
 from raftctl.discovery.cluster_files import (
     MARK_VARIABLE,
@@ -104,7 +104,7 @@ async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding
                 return [*found, Finding(OK, error.message, error.try_)]
             return [*found, Finding(ERROR, error.message, error.try_, Situation.RESTORE)]
     try:
-        view = await after_repairs(lambda: client.cluster_view(recent_count=0))
+        view = await wait_for_repairs(lambda: client.cluster_view(recent_count=0))
         if view.stale:
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
@@ -316,7 +316,11 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         yield Finding(OK, "only you can read the token of the cluster")
     absent = directory.absent()
     for node in record.nodes:
-        if absent.get(node.name) == "down" and not node.ssh and (taken := ports.taken_port(node.port)):
+        if (
+            absent.get(node.name) == "down"
+            and not node.ssh
+            and (taken := ports.find_port_conflict(node.port))
+        ):
             yield Finding(
                 WARNING,
                 f"another program uses port {taken} of {node.name}",

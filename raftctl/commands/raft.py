@@ -13,7 +13,7 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
-from raftctl.cluster.membership import LEADER, check_member, named
+from raftctl.cluster.membership import LEADER, check_member, resolve_node
 from raftctl.commands.status.event_lines import print_events, warn_about_gaps
 from raftctl.discovery.find import find_endpoints
 from raftctl.errors import CliError
@@ -191,7 +191,7 @@ async def snapshot(
 
 async def _node_with_log(client: AsyncClient, word: str) -> str:
     """Return the name of the node that a word means. Raises CliError if it is a worker, or if there is no such node."""
-    name, found = await named(client, word), await client.admin.members()
+    name, found = await resolve_node(client, word), await client.admin.members()
     # A node that has not joined yet, or was removed, can still be asked about itself.
     if found.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
         await check_member(client, found, name)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rich.text import Text
 
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.cluster.partitions import Pair, separated_groups
+from raftctl.cluster.partitions import Cut, connected_components
 from raftctl.views.occupancy import find_unhealthy
 
 STALE_NOTICE = "The tables are old."
@@ -19,9 +19,9 @@ def join_names(names: Sequence[str], most: int = 3) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _unreachable(cuts: set[Pair], names: Sequence[str]) -> list[str]:
+def _unreachable(cuts: set[Cut], names: Sequence[str]) -> list[str]:
     """Return clauses that say which of these nodes cannot reach which others."""
-    if len(groups := separated_groups(cuts, names)) > 1:
+    if len(groups := connected_components(cuts, names)) > 1:
         return [f"{join_names(['+'.join(group) for group in groups], 5)} cannot reach each other"]
     missed = {one: [other for other in names if (one, other) in cuts] for one in names}
     return [f"{one} cannot reach {join_names(others)}" for one, others in missed.items() if others]

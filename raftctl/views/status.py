@@ -26,7 +26,7 @@ from raftctl.client.calls.progress import bar, rough_time
 from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
 from raftctl.client.process.user import user_name
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
-from raftctl.cluster.partitions import in_words
+from raftctl.cluster.partitions import format_cuts
 from raftctl.views import resources, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
@@ -141,7 +141,7 @@ def format_partition(view: ClusterView) -> str:
     """Return which nodes cannot reach each other because of fault injection: ``cut: n1 n2 | n3 n4 n5``; or nothing."""
     names = [node.name for node in view.status.nodes if not node.is_removed]
     names += sorted({name for cut in view.cuts for name in cut} - set(names))
-    words = in_words(view.cuts, names)
+    words = format_cuts(view.cuts, names)
     return f"cut: {words}" if words else ""
 
 

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from raftctl.cli.dispatch import run
-from raftctl.cluster.up_options import UpRequest
+from raftctl.cluster.up_options import UpOptions
 from raftctl.commands.render.differences import differences
 from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
 from raftctl.dashboard import recording
@@ -165,7 +165,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             lambda path: TlsConfig(find_endpoints(address=f"@{path}").certificates.encode()),
         ),
         "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
-        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpRequest(config=path).options()),
+        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpOptions(config=path).resolve()),
         "config.toml": Reader("raftctl/config.toml", b'timeout = "30s"\n', lambda _: defaults.read_file()),
         "cluster.json": Reader("raftctl/c/cluster.json", msgspec.json.encode(RECORD), lambda _: local.read()),
         "pid.json": Reader(

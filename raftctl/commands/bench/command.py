@@ -20,7 +20,7 @@ from raftctl.client.models import Status
 from raftctl.cluster.launcher import Launcher
 from raftctl.commands.bench import measurements
 from raftctl.commands.bench.measurements import MEASUREMENTS, Conditions, Figure, Finding, Workbench
-from raftctl.commands.cluster.local import launching
+from raftctl.commands.cluster.local import open_launcher
 from raftctl.errors import CliError, UsageError
 from raftctl.views import style
 from raftctl.views.data import dump_fields
@@ -63,7 +63,7 @@ async def bench(
     if unknown:
         raise UsageError(f"there is no measurement {unknown[0]!r}", f"one of: {', '.join(MEASUREMENTS)}")
     duration_s = parse_duration_ms(duration) / 1000
-    with launching(options) if kill_leader else nullcontext() as launcher, progress(options) as show:
+    with open_launcher(options) if kill_leader else nullcontext() as launcher, progress(options) as show:
         status = await client.status(recent_count=0)
         if launcher is not None:
             _check_failover(status)

@@ -22,7 +22,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.start_errors import NotStarted
+from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.bench import timing
 from raftctl.discovery.process import send_signal
 from raftctl.errors import CliError
@@ -311,7 +311,7 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
 
     Raises:
         CliError: the leader does not run on this machine.
-        NotStarted: the node does not start again.
+        NodesFailed: the node does not start again.
     """
     leader = (await bench.client.status(recent_count=0)).leader
     process = launcher.directory.process(leader) if leader else None
@@ -323,5 +323,5 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
     took_ms = 1000 * (time.monotonic() - began_s)
     outcome = await launcher.start()
     if outcome.failures:
-        raise NotStarted(outcome.failures)
+        raise NodesFailed(outcome.failures)
     return took_ms

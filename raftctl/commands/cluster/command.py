@@ -18,11 +18,11 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.start_errors import Degraded
-from raftctl.cluster.startup import Outcome
-from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpRequest, check_kinds
+from raftctl.cluster.startup import StartResult
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, check_kinds
 from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
-from raftctl.commands.cluster.local import Moved, Name, launching, local_directory
-from raftctl.commands.node.eligibility import drained
+from raftctl.commands.cluster.local import Moved, Name, local_directory, open_launcher
+from raftctl.commands.node.eligibility import drain_for_restart
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -150,8 +150,8 @@ async def up(
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
-    backup = join_files.checked_backup(options, from_, elsewhere=False, accept_loss=accept_loss)
-    request = UpRequest(
+    backup = join_files.verify_backup(options, from_, elsewhere=False, accept_loss=accept_loss)
+    request = UpOptions(
         size=nodes,
         slots=slots,
         allow=kinds,
@@ -166,7 +166,7 @@ async def up(
         raftd=raftd,
     )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
-    with launching(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
+    with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
         await _report(options, launcher, launcher.up(request, wait=wait))
     if not options.machine:
         runs_programs = "shell" in launcher.directory.require().options.allow
@@ -180,9 +180,9 @@ def _on_hosts(members: str | None, workers: str | None) -> tuple[NodeRecord, ...
         if workers is not None:
             raise UsageError("--worker-hosts needs --hosts", "--hosts m1,m2,m3 --worker-hosts w1,w2")
         return ()
-    from raftctl.cluster.hosts import new_nodes  # slow to import
+    from raftctl.cluster.hosts import parse_hosts  # slow to import
 
-    return tuple(new_nodes(members.split(","), workers.split(",") if workers else ()))
+    return tuple(parse_hosts(members.split(","), workers.split(",") if workers else ()))
 
 
 app.command()(join_files.prepare)
@@ -218,7 +218,7 @@ async def down(
         local_directory(options.for_cluster(one))
     gone = []
     for one in chosen:
-        with launching(options.for_cluster(one)) as launcher:
+        with open_launcher(options.for_cluster(one)) as launcher:
             if await launcher.down(purge=purge):
                 gone.append(one)
     done = (
@@ -239,7 +239,7 @@ async def stop(options: GlobalOptions, cluster_name: Name = None) -> None:
       raftctl cluster stop
       raftctl cluster stop test
     """
-    with launching(options) as launcher:
+    with open_launcher(options) as launcher:
         name, stopped = launcher.directory.name, await launcher.stop()
     text = f"{name}: stopped {', '.join(stopped)}" if stopped else f"{name}: already stopped"
     emit(options, {"cluster": name, "stopped": stopped}, stopped, lambda: text)
@@ -255,7 +255,7 @@ async def start(
       raftctl cluster start
       raftctl cluster start test --timeout 2m
     """
-    with launching(options, moved=moved) as launcher:
+    with open_launcher(options, moved=moved) as launcher:
         await _report(options, launcher, launcher.start(wait=wait))
 
 
@@ -290,7 +290,7 @@ async def restart(
         raise UsageError("--drain needs --rolling", "raftctl cluster restart --rolling --drain")
     check_kinds(allow or ())
     kinds = tuple(allow) if allow else None
-    change = UpRequest(
+    change = UpOptions(
         slots=slots,
         allow=kinds,
         fault_injection=fault_injection,
@@ -298,9 +298,9 @@ async def restart(
         log_format=log_format,
         raftd=raftd,
     )
-    with launching(options) as launcher:
-        around = partial(drained, options, client, launcher.directory) if drain else nullcontext
-        restarting = launcher.restart_in_turn(change, around) if rolling else launcher.restart(change)
+    with open_launcher(options) as launcher:
+        around = partial(drain_for_restart, options, client, launcher.directory) if drain else nullcontext
+        restarting = launcher.rolling_restart(change, around) if rolling else launcher.restart(change)
         await _report(options, launcher, restarting)
 
 
@@ -342,7 +342,7 @@ async def use(
 app.command()(conditions.wait)
 
 
-async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[Outcome]) -> None:
+async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[StartResult]) -> None:
     """Wait for a start, and print what was started. Raises Degraded if nodes did not start."""
     began_s = time.monotonic()
     outcome = await start
@@ -378,7 +378,7 @@ async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[O
         raise Degraded(record, outcome.failures)
 
 
-def _warnings(record: ClusterRecord, outcome: Outcome) -> Iterator[str]:
+def _warnings(record: ClusterRecord, outcome: StartResult) -> Iterator[str]:
     size = len(record.members)
     if outcome.created and size % 2 == 0:
         yield f"{size} nodes survive the loss of {(size - 1) // 2}, like a cluster of {size - 1}; use an odd number"

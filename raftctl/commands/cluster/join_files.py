@@ -34,7 +34,7 @@ Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
 AcceptLoss = Annotated[
     bool, typer.Option("--accept-loss", help="With --from: skip corrupt task records instead of failing.")
 ]
-Invited = Annotated[str, typer.Argument(metavar="NAME", help="The name of the invitation.")]
+InvitationName = Annotated[str, typer.Argument(metavar="NAME", help="The name of the invitation.")]
 
 
 async def prepare(
@@ -60,7 +60,7 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     check_cluster_name(name)
-    kinds, backup = _allowed(allow), checked_backup(options, from_, elsewhere=True, accept_loss=accept_loss)
+    kinds, backup = _allowed(allow), verify_backup(options, from_, elsewhere=True, accept_loss=accept_loss)
     written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
     files, members = list(written), list(written.values())
     rows = [
@@ -80,7 +80,7 @@ async def prepare(
         say(options, f"try: copy each file to its machine{beside}, and run there: {command}")
 
 
-def checked_backup(
+def verify_backup(
     options: GlobalOptions, path: Path | None, *, elsewhere: bool, accept_loss: bool
 ) -> Backup | None:
     """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
@@ -113,7 +113,7 @@ def checked_backup(
 async def invite(
     options: GlobalOptions,
     client: AsyncClient,
-    name: Invited,
+    name: InvitationName,
     role: Annotated[str, typer.Option(metavar="ROLE", help="worker, submitter, viewer or operator.")],
     expires: Annotated[
         str | None, typer.Option(metavar="1d", help="How long the file is valid. [default: until `uninvite`]")
@@ -137,13 +137,13 @@ async def invite(
     kinds = _allowed(allow)
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
-    join_files.check_new([file], force=force)
-    own = join_file.read(used_file(options))
+    join_files.check_overwrite([file], force=force)
+    own = join_file.read(find_join_file(options))
     membership = await client.admin.members()
     token = await client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
     content = replace(
-        own.for_invitation(name, role, token, member_words(membership), allowed),
+        own.for_invitation(name, role, token, format_members(membership), allowed),
         signing_certificates=membership.certificates,
     )
     with naming_file(file):
@@ -160,7 +160,7 @@ async def invite(
         say(options, f"try: {content.command(str(file))}")
 
 
-def used_file(options: GlobalOptions) -> Path:
+def find_join_file(options: GlobalOptions) -> Path:
     """Return the join file with which a command line reaches its cluster. Raises UsageError in a task."""
     endpoints = find_endpoints(options.cluster, options.address)
     if endpoints.join_file:
@@ -171,7 +171,7 @@ def used_file(options: GlobalOptions) -> Path:
     return directory.newest_join_file(directory.require())
 
 
-def member_words(membership: Membership) -> tuple[str, ...]:
+def format_members(membership: Membership) -> tuple[str, ...]:
     """Return the value of `JoinFile.members`."""
     return tuple(f"{one.name}={one.store_id}@{one.address}" for one in membership.members)
 
@@ -179,7 +179,7 @@ def member_words(membership: Membership) -> tuple[str, ...]:
 async def uninvite(
     options: GlobalOptions,
     client: AsyncClient,
-    name: Invited,
+    name: InvitationName,
     now: Annotated[bool, typer.Option("--now", help="Lock out its workers at once.")] = False,
 ) -> None:
     """Withdraw an invitation. Its file cannot be used any more.
@@ -193,7 +193,7 @@ async def uninvite(
     schedules = [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=name)]
     workers = await client.admin.uninvite(name, now=now)
     if client.cluster:
-        join_files.forget_invitation(ClusterDirectory(client.cluster), name)
+        join_files.delete_invitation(ClusterDirectory(client.cluster), name)
     text = f"withdrew the invitation {name}"
     if workers:
         fate = "are locked out" if now else "end after their running tasks"
@@ -204,7 +204,7 @@ async def uninvite(
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
         say(options, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
     if now and workers:
-        await note_schedules_from(options, client, workers)
+        await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
         ended = [
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
@@ -218,7 +218,7 @@ async def uninvite(
             say(options, f"to cancel them: raftctl cancel $({listing})")
 
 
-async def note_schedules_from(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
+async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
     """List the schedules that attempts on these nodes have submitted. A hostile node may have done that itself.
 
     Call this after the nodes are locked out, so that they cannot add any more.

@@ -13,7 +13,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
 from raftctl.cluster.launcher import Launcher
-from raftctl.commands.cluster.join_files import member_words, used_file
+from raftctl.commands.cluster.join_files import find_join_file, format_members
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.locks import exclusive
 from raftctl.errors import CliError, UsageError, naming_file
@@ -48,7 +48,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
             return ""
         if not step.missing and stored != step.certificates:
             raise CliError(
-                f"{used_file(options)} is a copy of a member's file, and stops working with the next step",
+                f"{find_join_file(options)} is a copy of a member's file, and stops working with the next step",
                 "continue on a member with its own file, or with the file that this writes: "
                 "raftctl cluster invite NAME --role operator",
             )
@@ -79,7 +79,7 @@ def _store(options: GlobalOptions, client: AsyncClient, certificates: str) -> st
         directory = ClusterDirectory(client.cluster)
         with interrupts.raising(), exclusive(directory.name, options.timeout_s()):
             join_files.refresh_invitation(directory, directory.require())
-    path = used_file(options)
+    path = find_join_file(options)
     own = join_file.read(path)
     if own.role == join_file.MEMBER or own.signing_certificates == certificates:
         return own.signing_certificates
@@ -100,7 +100,7 @@ async def update_file(
     Examples:
       raftctl cluster update-file anna.join farm.join
     """
-    own, found = join_file.read(used_file(options)), await client.admin.members()
+    own, found = join_file.read(find_join_file(options)), await client.admin.members()
     contents = {path: join_file.read(path) for path in files}
     for path, one in contents.items():
         if one.role == join_file.MEMBER or one.cluster_id != own.cluster_id:
@@ -108,7 +108,7 @@ async def update_file(
                 f"{path} is not an invitation to this cluster", "leave it out; a member updates its own file"
             )
     for path, one in contents.items():
-        updated = replace(one, members=member_words(found), signing_certificates=found.certificates)
+        updated = replace(one, members=format_members(found), signing_certificates=found.certificates)
         with naming_file(path):
             join_file.write(path, updated, replace=True)
     names = [str(path) for path in contents]

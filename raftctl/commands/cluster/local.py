@@ -14,7 +14,7 @@ from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 
-SHOWN_LOGS = 2
+MAX_LOG_TAILS = 2
 
 Name = Annotated[
     str | None,
@@ -42,7 +42,7 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
 
 
 @contextmanager
-def launching(
+def open_launcher(
     options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, again: str = ""
 ) -> Iterator[Launcher]:
     """Yield the launcher of the local cluster, and show its progress. Raises the errors of `local_directory`.
@@ -64,7 +64,7 @@ def launching(
                 moved,
             )
     except StartFailed as failure:
-        for one in [one for one in failure.failures if one.log_lines][:SHOWN_LOGS]:
+        for one in [one for one in failure.failures if one.log_lines][:MAX_LOG_TAILS]:
             print_error("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):

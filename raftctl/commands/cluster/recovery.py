@@ -13,7 +13,7 @@ from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, say
 from raftctl.cluster.spawn import raftd
-from raftctl.commands.cluster.local import Name, launching
+from raftctl.commands.cluster.local import Name, open_launcher
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
@@ -55,7 +55,7 @@ async def recover(
       raftctl cluster recover farm --lost n1,n2 --into farm.backup --dry-run
       raftctl cluster recover farm --lost n1,n2 --into farm.backup
     """
-    with launching(options) as launcher:
+    with open_launcher(options) as launcher:
         directory = launcher.directory
         record = directory.require()
         if record.on_hosts:

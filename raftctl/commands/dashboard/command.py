@@ -15,7 +15,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.start_errors import NotStarted
+from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
@@ -107,17 +107,17 @@ def _node_actions(options: GlobalOptions, *, can_cut: bool) -> Mapping[str, Node
 
     async def start(name: str) -> None:
         if failures := (await launcher.start_nodes([name])).failures:
-            raise NotStarted(failures)
+            raise NodesFailed(failures)
 
-    def around(name: str) -> set[partitions.Pair]:
+    def around(name: str) -> set[partitions.Cut]:
         now = directory.require()
-        return partitions.around([now.node(name).name], now.names)
+        return partitions.isolate([now.node(name).name], now.names)
 
     async def isolate(name: str) -> None:
-        partitions.write(directory, add=around(name))
+        partitions.update_cuts(directory, add=around(name))
 
     async def heal(name: str) -> None:
-        partitions.write(directory, remove=around(name))
+        partitions.update_cuts(directory, remove=around(name))
 
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
     actions: dict[str, NodeAction] = {word: partial(send, number) for word, number in signals.items()}

@@ -11,10 +11,10 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
-from raftctl.cluster.membership import ANSWER_S, answer_of
-from raftctl.cluster.partitions import Pair
+from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
+from raftctl.cluster.partitions import Cut
 from raftctl.commands.cluster.local import local_directory
-from raftctl.commands.node.names import Nodes, check_leader_is_meant, local_name, local_names
+from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.errors import CliError, UsageError
 
@@ -39,7 +39,7 @@ async def partition(
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = [await local_names(options, client, record, [group]) for group in groups]
+    chosen = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
     await _add_cuts(options, client, directory, partitions.partition(chosen, record.names), clear=True)
 
 
@@ -55,8 +55,8 @@ async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = await local_names(options, client, record, nodes)
-    await _add_cuts(options, client, directory, partitions.around(chosen, record.names))
+    chosen = await resolve_local_nodes(options, client, record, nodes)
+    await _add_cuts(options, client, directory, partitions.isolate(chosen, record.names))
 
 
 @app.command()
@@ -75,7 +75,9 @@ async def cut(
       raftctl chaos cut leader n3
     """
     directory = local_directory(options)
-    one, other = [await local_name(options, client, directory.require(), word) for word in (sender, receiver)]
+    one, other = [
+        await resolve_local_node(options, client, directory.require(), word) for word in (sender, receiver)
+    ]
     if one == other:
         raise UsageError(f"{one} cannot be cut off from itself", "raftctl chaos cut n1 n2")
     await _add_cuts(options, client, directory, [(one, other)])
@@ -98,13 +100,13 @@ async def heal(
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = await local_names(options, client, record, nodes or [])
+    chosen = await resolve_local_nodes(options, client, record, nodes or [])
     try:
         before = _active_cuts(directory)
     except BrokenState:
         before = []  # `heal` without nodes replaces the damaged file
-    check_leader_is_meant(nodes or [], partitions.isolated(before, record.names), "cut off", "heal", chosen)
-    partitions.write(directory, remove=partitions.around(chosen, record.names), clear=not chosen)
+    check_leader_alias(nodes or [], partitions.find_isolated(before, record.names), "cut off", "heal", chosen)
+    partitions.update_cuts(directory, remove=partitions.isolate(chosen, record.names), clear=not chosen)
     await _report(options, client, directory, before)
 
 
@@ -112,7 +114,7 @@ async def _add_cuts(
     options: GlobalOptions,
     client: AsyncClient,
     directory: ClusterDirectory,
-    added: Iterable[Pair],
+    added: Iterable[Cut],
     *,
     clear: bool = False,
 ) -> None:
@@ -125,9 +127,9 @@ async def _add_cuts(
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
         raise CliError(problem, "raftctl cluster restart --fault-injection")
-    partitions.write(directory, add=added, clear=clear)
+    partitions.update_cuts(directory, add=added, clear=clear)
     members = {node.name for node in record.members}
-    groups = partitions.sides(directory.read_cuts(), record.names)
+    groups = partitions.find_exact_groups(directory.read_cuts(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
         output.say(
             options,
@@ -137,24 +139,24 @@ async def _add_cuts(
     await _report(options, client, directory)
 
 
-def _active_cuts(directory: ClusterDirectory) -> list[Pair]:
+def _active_cuts(directory: ClusterDirectory) -> list[Cut]:
     return sorted(directory.read_cuts()) if directory.require().options.fault_injection else []
 
 
 async def _report(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, before: Collection[Pair] = ()
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, before: Collection[Cut] = ()
 ) -> None:
     """Print which connections are cut now, and "healed" if one of the cuts in `before` is gone."""
     record, pairs = directory.require(), _active_cuts(directory)
     # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
     running = [node for node in record.nodes if directory.status(node.name).word in ("running", "unknown")]
-    timeout_s = options.timeout_s(ANSWER_S)
+    timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     answers = await asyncio.gather(
-        *(answer_of(client, node.name if node.worker else node.address, timeout_s) for node in running)
+        *(probe_node(client, node.name if node.worker else node.address, timeout_s) for node in running)
     )
     infos = {info.name: info for info in answers if info is not None}
     silent = [name for name in record.names if name not in infos]
-    groups = partitions.sides(pairs, record.names) if pairs else None
+    groups = partitions.find_exact_groups(pairs, record.names) if pairs else None
     shown = [{"from": sender, "to": receiver} for sender, receiver in pairs]
     nodes = [
         {
@@ -168,7 +170,7 @@ async def _report(
     value = {"cluster": record.name, "cuts": shown, "groups": groups, "nodes": nodes, "silent": silent}
     text = "healed; " if set(before).difference(pairs) else ""
     text += (
-        f"{'partitioned' if groups else 'cut'}: {partitions.in_words(pairs, record.names)}"
+        f"{'partitioned' if groups else 'cut'}: {partitions.format_cuts(pairs, record.names)}"
         if pairs
         else "no cuts"
     )

@@ -9,7 +9,7 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.reads.cluster_view import LEADER_S, ClusterView
-from raftctl.cluster.membership import ANSWER_S, named
+from raftctl.cluster.membership import PROBE_TIMEOUT_S, resolve_node
 from raftctl.commands.node import eligibility, logs, members, processes
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -43,7 +43,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
       raftctl node info leader -o json
     """
     _, rows = await _look(options, client)
-    name = await named(client, node)
+    name = await resolve_node(client, node)
     if name not in rows:
         raise CliError(f"there is no node {name!r}", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
     output.emit(options, rows[name], [name], lambda: views.nodes.format_details(rows[name]))
@@ -56,7 +56,7 @@ async def _look(
     directory = ClusterDirectory(options.cluster_name()) if options.address is None else None
     try:
         view = await client.cluster_view(
-            timeout_s=options.timeout_s(ANSWER_S), leader_timeout_s=options.timeout_s(LEADER_S)
+            timeout_s=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout_s=options.timeout_s(LEADER_S)
         )
     except Unavailable:
         if directory is None:

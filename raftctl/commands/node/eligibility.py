@@ -15,8 +15,8 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster.membership import all_named, named
-from raftctl.commands.node.names import Node, Nodes, check_leader_is_meant
+from raftctl.cluster.membership import resolve_node, resolve_nodes
+from raftctl.commands.node.names import Node, Nodes, check_leader_alias
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
@@ -36,7 +36,8 @@ async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
       raftctl node cordon n2 n3
     """
     running = {
-        name: await client.admin.set_eligibility(name, "cordoned") for name in await all_named(client, nodes)
+        name: await client.admin.set_eligibility(name, "cordoned")
+        for name in await resolve_nodes(client, nodes)
     }
     _report(options, "cordoned", running)
 
@@ -64,8 +65,8 @@ async def uncordon(
         await client.admin.set_settings({"cordon_new_nodes": 0})
     rows = (await client.status(recent_count=0)).nodes
     held = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
-    names = await all_named(client, nodes) if nodes else held
-    check_leader_is_meant(nodes or [], held, "cordoned", "node uncordon", names)
+    names = await resolve_nodes(client, nodes) if nodes else held
+    check_leader_alias(nodes or [], held, "cordoned", "node uncordon", names)
     if every:
         leaving = [one.workers for one in await client.admin.invitations() if one.state == "withdrawn"]
         names = [name for name in names if not any(name in workers for workers in leaving)]
@@ -95,7 +96,7 @@ async def drain(
       raftctl node drain n2 --deadline 5m
     """
     deadline_ms = parse_duration_ms(deadline) if deadline else 0
-    names = await all_named(client, nodes)
+    names = await resolve_nodes(client, nodes)
     running = {
         name: await client.admin.set_eligibility(name, "draining", deadline_ms=deadline_ms) for name in names
     }
@@ -165,7 +166,7 @@ async def label(
                 f"{word!r} is not a label: write K=V to set one, K- to remove it",
                 f"raftctl node label {node} gpu=yes zone-",
             )
-    name = await named(client, node)
+    name = await resolve_node(client, node)
     after = await client.admin.set_labels(name, set_=set_, remove=remove)
     hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # every node has them
     shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
@@ -175,7 +176,7 @@ async def label(
 
 
 @asynccontextmanager
-async def drained(
+async def drain_for_restart(
     options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, name: str
 ) -> AsyncIterator[None]:
     """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""

@@ -12,7 +12,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import show_log
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.node.names import Node, local_name
+from raftctl.commands.node.names import Node, resolve_local_node
 from raftctl.discovery.cluster_files import ClusterDirectory
 
 FOLLOW_POLL_S = 0.1
@@ -42,11 +42,11 @@ async def logs(
     """
     directory = ClusterDirectory(options.cluster_name())
     record = directory.require()
-    name = await local_name(options, client, record, node)
+    name = await resolve_local_node(options, client, record, node)
     if record.on_hosts:
-        from raftctl.cluster.hosts import Hosts  # slow to import
+        from raftctl.cluster.hosts import SshBackend  # slow to import
 
-        with closing(Hosts(directory, record, lambda _: None)) as hosts:
+        with closing(SshBackend(directory, record, lambda _: None)) as hosts:
             await hosts.print_log(name, lines, show_log, follow=follow)
         return
     position = print_log(directory.log(name), lines)

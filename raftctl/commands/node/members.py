@@ -29,8 +29,8 @@ from raftctl.client.routing.polling import Poller
 from raftctl.cluster import membership
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import HostsFailed
-from raftctl.commands.cluster.join_files import member_words, note_schedules_from, used_file
-from raftctl.commands.cluster.local import launching, local_directory
+from raftctl.commands.cluster.join_files import find_join_file, format_members, report_node_schedules
+from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import find_endpoints
@@ -148,9 +148,9 @@ async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> No
       raftctl node promote n6
       raftctl node promote n6 --timeout 5m
     """
-    name, members = await membership.named(client, node), await client.admin.members()
+    name, members = await membership.resolve_node(client, node), await client.admin.members()
     await membership.check_member(client, members, name)
-    promoted = [name] if membership.why_no_vote(members, name) else []
+    promoted = [name] if membership.explain_non_voter(members, name) else []
     if promoted:
         with _changing(options, f"node promote {name}") as (_, wait):
             members = await membership.promote_member(client, wait, name)
@@ -184,7 +184,7 @@ async def remove(
       raftctl node remove n2 --keep-data
     """
     local_nodes = _local_nodes(options)
-    name, members = await membership.named(client, node), await client.admin.members()
+    name, members = await membership.resolve_node(client, node), await client.admin.members()
     local = local_nodes.get(name)
     is_worker = local.worker if local else await membership.is_worker(client, name)
     if not local and not is_worker:
@@ -202,7 +202,7 @@ async def remove(
                 with suppress(HostsFailed) if force else nullcontext():  # its host may be gone
                     await launcher.stop([name])
                     is_dead = True
-            elif not force and (info := await membership.answer_of(client, name)):
+            elif not force and (info := await membership.probe_node(client, name)):
                 advice = f"stop raftd there, then {_command(options, words)}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
             if force:
@@ -210,7 +210,9 @@ async def remove(
             if is_dead or not force:
                 await membership.remove_worker(client, wait, name, is_dead=is_dead)
         lacking = (
-            membership.Lacking() if is_worker or force else await membership.count_lacking(client, wait, name)
+            membership.ReplicaDeficit()
+            if is_worker or force
+            else await membership.decommission(client, wait, name)
         )
         kept = (
             await launcher.remove(name, keep_data=keep_data or lacking.blob_count > 0)
@@ -232,7 +234,7 @@ async def remove(
     _note_even_voters(options, members)
     _note_old_secrets(options, "" if is_worker else name)
     if force:
-        await note_schedules_from(options, client, (name,))
+        await report_node_schedules(options, client, (name,))
 
 
 async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, name: str) -> None:
@@ -305,16 +307,16 @@ async def _add_member(
         members = await _free_name(options, client, words, name, address, force=force, keep_data=keep_data)
     if not local_nodes and not members.member(name):
         file = _write_join_file(options, name, address, members)
-        if not await membership.answer_of(client, address):
+        if not await membership.probe_node(client, address):
             _say_how_to_start(options, name, file, is_again=keeps_name)
     async with _starting(options, words, name, old=old) as (launcher, wait, node):
         name, address = (node.name, node.address) if node else (name, address)
         added = await membership.add_member(
             client, wait, name, address, learner=learner, old=old, force=force, is_own=node is not None
         )
-        lacking = membership.Lacking()
+        lacking = membership.ReplicaDeficit()
         if old and not force:
-            lacking = await membership.count_lacking(client, wait, old, name)
+            lacking = await membership.decommission(client, wait, old, name)
         kept = (
             await launcher.remove(old, keep_data=keep_data or lacking.blob_count > 0)
             if launcher and old in local_nodes
@@ -384,7 +386,7 @@ async def _free_name(
         )
     if local_nodes and (local is None or local.worker):
         await membership.check_member(client, members, name)
-    info = old and await membership.answer_of(client, old.address, membership.SLOW_ANSWER_S)
+    info = old and await membership.probe_node(client, old.address, membership.SLOW_PROBE_TIMEOUT_S)
     is_up = old is not None and info is not None and info.store_id == old.store_id
     if (local and not local.joined) or (old and old.promote and is_up):
         return members  # an interrupted command has done this already
@@ -396,13 +398,13 @@ async def _free_name(
     with _changing(options, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
         wake = find_endpoints(options.cluster, options.address).wake
         if force:  # a cluster without a quorum could not add the new node
-            answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_ANSWER_S)
+            answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, answering, wake)
         members = await membership.remove_member(client, wait, name, force=force, wake=wake)
         if (
             launcher
             and not force
-            and (lacking := (await membership.count_lacking(client, wait, name)).blob_count)
+            and (lacking := (await membership.decommission(client, wait, name)).blob_count)
         ):
             raise CliError(
                 f"{name} is removed, but its files are kept: {lacking} of its blobs have too few copies elsewhere",
@@ -410,8 +412,8 @@ async def _free_name(
                 ExitCode.REJECTED,
             )
         if launcher:
-            await launcher.empty(name)
-        await membership.wait_until_forgotten(client, wait, name)
+            await launcher.wipe(name)
+        await membership.wait_for_name_release(client, wait, name)
     return members
 
 
@@ -425,7 +427,7 @@ async def _old_member(
             return node.replaces
     if members.member(new) and not members.member(word):
         return ""
-    old = await membership.named(client, word)
+    old = await membership.resolve_node(client, word)
     await membership.check_member(client, members, old)
     return old
 
@@ -434,7 +436,7 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
     """Wait until a new worker can run tasks. Without a `name`, the launcher chooses one."""
     began_s, local_nodes = time.monotonic(), _local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
-    if not local_nodes and not await membership.answer_of(client, name):
+    if not local_nodes and not await membership.probe_node(client, name):
         invite = _command(options, "cluster invite workers --role worker")
         output.say(
             options,
@@ -487,13 +489,13 @@ def _write_join_file(
         UsageError: the command does not use the join file of a member.
         CliError: there is another file with this name.
     """
-    path, own_path = Path(f"{name}.join"), used_file(options)
+    path, own_path = Path(f"{name}.join"), find_join_file(options)
     own = join_file.read(own_path)
     if own.role != join_file.MEMBER:
         problem = f"{own_path} has no key to sign the certificate of a new node"
         raise UsageError(problem, "the join file of a member")
-    others = tuple(word for word in member_words(members) if not word.startswith(f"{name}="))
-    content = own.for_new_member(name, address, others or member_words(members))
+    others = tuple(word for word in format_members(members) if not word.startswith(f"{name}="))
+    content = own.for_new_member(name, address, others or format_members(members))
     found = join_file.read(path) if path.exists() else None
     if found is not None and msgspec.structs.replace(found, members=content.members) == content:
         return path
@@ -524,7 +526,7 @@ def _changing(
     wait = partial(Poller, options.timeout_s(timeout_s), is_default=options.given_timeout_s is None)
     try:
         if options.address is None:
-            with launching(options, timeout_s, again=again) as launcher:
+            with open_launcher(options, timeout_s, again=again) as launcher:
                 yield launcher, wait(launcher.progress)
         else:
             with output.progress(options) as progress:
@@ -533,7 +535,7 @@ def _changing(
         error.try_ = again
         raise
     except asyncio.CancelledError:
-        if options.address is not None:  # `launching` prints the same for a local cluster
+        if options.address is not None:  # `open_launcher` prints the same for a local cluster
             output.say(options, f"interrupted; to go on: {again}")
         raise
 

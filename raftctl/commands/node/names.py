@@ -8,7 +8,7 @@ import typer
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.cluster.membership import ANSWER_S, LEADER, all_named
+from raftctl.cluster.membership import LEADER, PROBE_TIMEOUT_S, resolve_nodes
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.errors import UsageError
 
@@ -16,23 +16,28 @@ Node = Annotated[str, typer.Argument(metavar="NODE", help="A node like n1, or le
 Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1, or leader.")]
 
 
-async def local_names(
+async def resolve_local_nodes(
     options: GlobalOptions, client: AsyncClient, record: ClusterRecord, words: Sequence[str]
 ) -> list[str]:
     """Return the nodes of a local cluster that these words name. Raises CliError (exit code 3) for an unknown name."""
-    return [record.node(name).name for name in await all_named(client, words, options.timeout_s(ANSWER_S))]
+    return [
+        record.node(name).name
+        for name in await resolve_nodes(client, words, options.timeout_s(PROBE_TIMEOUT_S))
+    ]
 
 
-async def local_name(options: GlobalOptions, client: AsyncClient, record: ClusterRecord, word: str) -> str:
+async def resolve_local_node(
+    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, word: str
+) -> str:
     """Return the one node of a local cluster that this word names. Raises UsageError if it names several."""
-    names = await local_names(options, client, record, [word])
+    names = await resolve_local_nodes(options, client, record, [word])
     if len(names) > 1:
         problem = f"{word} names {len(names)} nodes, but this command takes one"
         raise UsageError(problem, "run it once for each node")
     return names[0]
 
 
-def check_leader_is_meant(
+def check_leader_alias(
     words: Sequence[str], affected: Sequence[str], state: str, command: str, chosen: Sequence[str] = ()
 ) -> None:
     """Refuse the word ``leader`` if it does not name the node that the user probably means.

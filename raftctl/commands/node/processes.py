@@ -8,9 +8,9 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.start_errors import NotStarted
-from raftctl.commands.cluster.local import Moved, launching
-from raftctl.commands.node.names import Nodes, check_leader_is_meant, local_names
+from raftctl.cluster.start_errors import NodesFailed
+from raftctl.commands.cluster.local import Moved, open_launcher
+from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_nodes
 
 START_TIMEOUT_S = 30.0
 
@@ -25,9 +25,9 @@ async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved
       raftctl node start n2
       raftctl node start n2 n3
     """
-    with launching(options, START_TIMEOUT_S, moved=moved) as launcher:
-        check_leader_is_meant(nodes, _in_state(launcher, "down", "paused"), "down or paused", "node start")
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options, START_TIMEOUT_S, moved=moved) as launcher:
+        check_leader_alias(nodes, _in_state(launcher, "down", "paused"), "down or paused", "node start")
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")
 
 
@@ -41,8 +41,8 @@ async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
       raftctl node stop n2
       raftctl node stop leader
     """
-    with launching(options) as launcher:
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options) as launcher:
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.stop(names), "stopped", "already down")
 
 
@@ -54,8 +54,8 @@ async def restart(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
       raftctl node restart n2
       raftctl node restart leader
     """
-    with launching(options, START_TIMEOUT_S) as launcher:
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options, START_TIMEOUT_S) as launcher:
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await launcher.stop(names)
         await _start(options, launcher, names, "restarted")
 
@@ -68,8 +68,8 @@ async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
       raftctl kill leader
       raftctl kill n1 n2
     """
-    with launching(options) as launcher:
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options) as launcher:
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
 
 
@@ -81,8 +81,8 @@ async def pause(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> No
       raftctl node pause leader
       raftctl node pause n2 n3
     """
-    with launching(options) as launcher:
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options) as launcher:
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already paused")
 
 
@@ -94,9 +94,9 @@ async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
       raftctl node resume n1
       raftctl node resume n2 n3
     """
-    with launching(options) as launcher:
-        check_leader_is_meant(nodes, _in_state(launcher, "paused"), "paused", "node resume")
-        names = await local_names(options, client, launcher.directory.require(), nodes)
+    with open_launcher(options) as launcher:
+        check_leader_alias(nodes, _in_state(launcher, "paused"), "paused", "node resume")
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
 
 
@@ -113,7 +113,7 @@ async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str
     if running := [name for name in names if name not in failed]:
         _report(options, running, outcome.started, verb, "already running")
     if failed:
-        raise NotStarted(outcome.failures)
+        raise NodesFailed(outcome.failures)
 
 
 def _report(

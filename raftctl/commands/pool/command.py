@@ -16,13 +16,13 @@ from raftctl.commands.pool.engines import (
     ENGINES,
     JOB_PREFIX,
     SLURM,
-    Allocations,
     Engine,
-    Workers,
-    slurm_time_ms,
+    EngineClient,
+    WorkerSpec,
+    parse_slurm_time_ms,
 )
 from raftctl.commands.pool.loop import PoolLoop
-from raftctl.commands.pool.variables import withheld_from_workers
+from raftctl.commands.pool.variables import find_withheld_variables
 from raftctl.commands.submit.option_values import pair
 from raftctl.discovery.target import NAME
 from raftctl.errors import UsageError
@@ -88,9 +88,9 @@ async def pool(
         raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
     limits_ms = (
         time_limit and _ms("--time-limit", time_limit),
-        is_slurm and slurm_time_ms(engine_options or ()),
+        is_slurm and parse_slurm_time_ms(engine_options or ()),
     )
-    workers = Workers(
+    workers = WorkerSpec(
         pool=name,
         file=_join_file(worker_file or "workers.join") if is_slurm else worker_file or "raft-workers",
         slots=slots,
@@ -100,9 +100,9 @@ async def pool(
         idle_timeout_ms=_ms("--idle-timeout", idle_timeout),
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
-        withheld=withheld_from_workers(inherit_env or (), engine_options or ()) if is_slurm else (),
+        withheld=find_withheld_variables(inherit_env or (), engine_options or ()) if is_slurm else (),
     )
-    allocations = Allocations(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
+    allocations = EngineClient(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
     loop = PoolLoop(options, client, allocations, workers, most, _ms("--interval", interval) / 1000)
     await (loop.dry_run() if dry_run else loop.run())
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL, NodeRow
 from raftd.scheduler.state.resources import PYTHON_LABEL
 
-MAX_WAITING = 4
+MAX_PENDING = 4
 """How many allocations may wait in the engine."""
 
 MAX_FAILURES = 3
@@ -31,7 +31,7 @@ class Plan(NamedTuple):
 
 
 @dataclass
-class Expected:
+class UnprovenAllocation:
     """An allocation whose worker has been of no use so far, and some of the tasks that waited at its submission."""
 
     ticket: str
@@ -44,7 +44,7 @@ class Pool:
 
     Args:
         most: the maximum number of allocations.
-        look_s: how often the caller calls `note_nodes`. Each worker must stay in the cluster for longer than this.
+        poll_interval_s: how often the caller calls `observe_nodes`. Each worker must stay in the cluster for longer than this.
 
     Attributes:
         workers: those of this pool that are up.
@@ -52,19 +52,19 @@ class Pool:
         failed: the allocations that have ended in a row and were of no use, by id.
     """
 
-    def __init__(self, name: str, most: int, look_s: float) -> None:
-        self._name, self._most, self._look_s = name, most, look_s
+    def __init__(self, name: str, most: int, poll_interval_s: float) -> None:
+        self._name, self._most, self._look_s = name, most, poll_interval_s
         self._looked_s = 0.0
-        self._expected: dict[str, Expected] = {}
+        self._expected: dict[str, UnprovenAllocation] = {}
         self._task_ids: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
         self.labels: dict[
             str, str
         ] = {}  # those that the workers have set by themselves, as far as they matter
-        self.failed: dict[str, Expected] = {}
+        self.failed: dict[str, UnprovenAllocation] = {}
 
-    def note_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
+    def observe_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
         """Take in the present nodes of the cluster. `now_s` is from a monotonic clock."""
         if now_s - self._looked_s > self._look_s + _SLOW_ANSWER_S:
             # This process was paused, or the cluster was down. Workers may have joined and left in this time.
@@ -87,16 +87,16 @@ class Pool:
         del self._expected[allocation]
         self.failed.clear()
 
-    def note_submitted(self, allocation: str, ticket: str) -> None:
+    def record_submitted(self, allocation: str, ticket: str) -> None:
         """Expect a worker with this ticket."""
-        self._expected[allocation] = Expected(ticket, self._task_ids)
+        self._expected[allocation] = UnprovenAllocation(ticket, self._task_ids)
 
-    def note_cancelled(self, allocation: str) -> None:
+    def record_cancelled(self, allocation: str) -> None:
         """Do not expect the worker of this allocation any more."""
         self._expected.pop(allocation, None)
 
     @property
-    def gives_up(self) -> bool:
+    def should_abort(self) -> bool:
         """Whether further allocations would probably fail, too."""
         return len(self.failed) >= MAX_FAILURES
 
@@ -119,14 +119,14 @@ class Pool:
             elif allocation not in listed:
                 self.failed[allocation] = self._expected.pop(allocation)
         waiting = tuple(allocation for allocation, waits in listed.items() if waits)
-        if not missing or self.gives_up:
+        if not missing or self.should_abort:
             # With more workers than started allocations, the list is out of date. Cancelling could end running tasks.
             return Plan(cancel=waiting if len(self.workers) <= len(listed) - len(waiting) else ())
         # A list that lacks allocations, for example because of a wrong --list, must not lift the maximum.
         count = max(len(listed), len(self.workers))
         # An idle worker counts like one that is starting. If it does not take the tasks, another one would not either.
         coming = count - sum(map(_is_busy, self.workers))
-        return Plan(max(0, min(missing - coming, self._most - count, MAX_WAITING - len(waiting))))
+        return Plan(max(0, min(missing - coming, self._most - count, MAX_PENDING - len(waiting))))
 
 
 def _is_busy(node: NodeRow) -> bool:

@@ -15,7 +15,7 @@ from subprocess import PIPE
 
 from raftctl.base.record import Record
 from raftctl.base.text import to_json
-from raftctl.commands.pool.variables import for_commands
+from raftctl.commands.pool.variables import build_engine_env
 from raftctl.errors import CliError, UsageError
 from raftd.base.config import NODE_STOP_S
 
@@ -29,7 +29,7 @@ JOB_PREFIX = "raft-"
 """Begins the name of a pool's jobs in Slurm. The pool cancels jobs by name, and the user may have others called gpu."""
 
 
-class Workers(Record):
+class WorkerSpec(Record):
     """What all workers of a pool have in common.
 
     Attributes:
@@ -62,7 +62,7 @@ class Workers(Record):
         return shlex.join(words)
 
 
-def _script(workers: Workers) -> str:
+def _script(workers: WorkerSpec) -> str:
     name = JOB_PREFIX + workers.pool
     lines = [
         "#!/usr/bin/env bash",  # dash would not pass the function `module` on
@@ -78,7 +78,7 @@ def _script(workers: Workers) -> str:
     return "\n".join((*lines, workers.command(workers.file), ""))
 
 
-def _manifest(workers: Workers) -> str:
+def _manifest(workers: WorkerSpec) -> str:
     limits = {"memory": f"{workers.memory_mib}Mi"} if workers.memory_mib else {}
     limits |= {"nvidia.com/gpu": str(workers.gpus)} if workers.gpus else {}
     # The files of a secret belong to root and others can read them, but a join file must be private.
@@ -130,7 +130,7 @@ class Engine(Record):
         without_output: what the user can try if `output` fails.
     """
 
-    describe: Callable[[Workers], str]
+    describe: Callable[[WorkerSpec], str]
     submit: str
     list: str
     cancel: str
@@ -162,7 +162,7 @@ KUBERNETES = Engine(
 ENGINES = {"slurm": SLURM, "kubernetes": KUBERNETES}
 
 
-def slurm_time_ms(options: Sequence[str]) -> int:
+def parse_slurm_time_ms(options: Sequence[str]) -> int:
     """Return the time limit in these options of ``sbatch``; 0 if there is none."""
     found = re.findall(r"(?:^| )(?:--time[= ]|-t ?)(?:(\d+)-)?(\d+(?::\d+){0,2})(?= |$)", " ".join(options))
     if not found:
@@ -181,7 +181,7 @@ class CommandFailed(CliError):
     retryable = True
 
 
-class Allocations:
+class EngineClient:
     """Runs the commands of an engine for one pool.
 
     All coroutines raise `CommandFailed`, or `UsageError` if the program of a command is not installed.
@@ -202,7 +202,7 @@ class Allocations:
         rows = [line.split() for line in (await self.run(self.engine.list)).splitlines()]
         return {row[0]: row[-1].upper() in _WAITING for row in rows if row}
 
-    async def submit(self, workers: Workers) -> str:
+    async def submit(self, workers: WorkerSpec) -> str:
         """Ask for one worker. Return the id of its allocation."""
         words = (await self.run(self.engine.submit, stdin=self.engine.describe(workers))).split()
         if not words:
@@ -215,7 +215,7 @@ class Allocations:
         # Without pipefail, `qstat | awk ...` would print an empty list if qstat fails.
         bash = ("bash", "-o", "pipefail", "-c", line)
         process = await asyncio.create_subprocess_exec(
-            *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=for_commands(), start_new_session=True
+            *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=build_engine_env(), start_new_session=True
         )
         try:
             printed = await asyncio.wait_for(process.communicate(os.fsencode(stdin)), COMMAND_TIMEOUT_S)

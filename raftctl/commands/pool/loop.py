@@ -18,7 +18,7 @@ from raftctl.cli.runner import alongside
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
-from raftctl.commands.pool.engines import Allocations, CommandFailed, Workers
+from raftctl.commands.pool.engines import CommandFailed, EngineClient, WorkerSpec
 from raftctl.errors import CliError, UsageError
 from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.state.resources import GPUS_LABEL
@@ -38,8 +38,8 @@ class PoolLoop:
         self,
         options: GlobalOptions,
         client: AsyncClient,
-        allocations: Allocations,
-        workers: Workers,
+        allocations: EngineClient,
+        workers: WorkerSpec,
         most: int,
         interval_s: float,
     ) -> None:
@@ -81,7 +81,7 @@ class PoolLoop:
                         pause_s = min(2 * pause_s, max(MAX_PAUSE_S, self._interval_s))
                     again = f"trying again in {format_duration(round(pause_s * 1000))}"
                     output.print_error(f"{clock(time.time() * 1000)} {error.message}; {again}")
-                if self._pool.gives_up:
+                if self._pool.should_abort:
                     raise await self._why_failed()
                 await asyncio.sleep(pause_s)
 
@@ -96,13 +96,13 @@ class PoolLoop:
         plan = await self._plan(listed)
         for allocation in plan.cancel:
             await self._allocations.run(self._engine.cancel, allocation)
-            self._pool.note_cancelled(allocation)
+            self._pool.record_cancelled(allocation)
             self._say(f"cancelled {allocation}, which had not started")
         for _ in range(plan.submit):
             ticket = secrets.token_hex(4)
             one = replace(self._workers, labels={**self._workers.labels, TICKET_LABEL: ticket})
             allocation = await self._allocations.submit(one)
-            self._pool.note_submitted(allocation, ticket)
+            self._pool.record_submitted(allocation, ticket)
             self._say(f"submitted {allocation}")
 
     async def _check(self) -> None:
@@ -138,7 +138,7 @@ class PoolLoop:
         return self._pool.plan(listed, demand.workers, fitting)
 
     async def _note_nodes(self) -> None:
-        self._pool.note_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
+        self._pool.observe_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
 
     async def _watch_nodes(self) -> None:
         """Notice workers that join and end between two rounds. The cluster keeps no record of them."""

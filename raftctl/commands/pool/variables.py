@@ -25,7 +25,7 @@ _SECRET = re.compile(r"(?i)JWT|TOKEN|SECRET|PASS|KEY|CRED|AUTH")
 """Finds the exceptions from `_FOR_WORKERS`, such as SLURM_JWT."""
 
 
-def for_commands() -> dict[str, str]:
+def build_engine_env() -> dict[str, str]:
     """Return the variables for the commands of the engine."""
     left_out = [
         r"RAFT(D|CTL)_.*",  # the pool's own token and join file
@@ -36,8 +36,8 @@ def for_commands() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(left_out), name)}
 
 
-def withheld_from_workers(inherit: Sequence[str], options: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the variables `for_commands` that workers must not get.
+def find_withheld_variables(inherit: Sequence[str], options: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of the variables `build_engine_env` that workers must not get.
 
     Args:
         inherit: the names and patterns of ``--inherit-env``.
@@ -47,7 +47,7 @@ def withheld_from_workers(inherit: Sequence[str], options: Sequence[str]) -> tup
         InvalidRequest: an entry of `inherit` matches no variable.
         UsageError: ``--export`` names a variable that would be removed.
     """
-    names = for_commands().keys()
+    names = build_engine_env().keys()
     check_inherited(inherit, names)
     withheld = {
         name

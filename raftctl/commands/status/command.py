@@ -12,7 +12,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_S
-from raftctl.cluster.readiness import after_repairs
+from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details
 from raftctl.commands.status.live import watch_status
 from raftd.errors import ExitCode
@@ -48,7 +48,7 @@ async def status(
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
     look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_S))
-    view = await (after_repairs(look) if check else look())
+    view = await (wait_for_repairs(look) if check else look())
     name, details = client.heading, views.status.Details()
     if not options.machine and not options.quiet:
         details = await read_details(client, view.status, details)

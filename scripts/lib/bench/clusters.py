@@ -20,7 +20,7 @@ from pathlib import Path
 
 from raftctl import AsyncClient
 from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.ports import free_ports
+from raftctl.cluster.ports import find_free_ports
 from raftctl.commands.bench.measurements import Workbench, kill_leader
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -112,7 +112,7 @@ def idle() -> None:
 def growth() -> None:
     """Memory and log of a node after 200,000 entries."""
     with tempfile.TemporaryDirectory() as scratch:
-        listen = f"127.0.0.1:{free_ports(1)[0]}"
+        listen = f"127.0.0.1:{find_free_ports(1)[0]}"
         child = (sys.executable, "-m", "scripts.lib.bench.growth", f"{scratch}/data", listen, str(ENTRIES))
         ran = subprocess.run(child, capture_output=True, text=True, check=False)
     if ran.returncode:

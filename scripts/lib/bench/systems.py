@@ -251,9 +251,9 @@ class Etcd(StoreSystem):
     """Three members with the default settings. The client is connected to the leader."""
 
     async def start(self) -> None:
-        from raftctl.cluster.ports import free_ports
+        from raftctl.cluster.ports import find_free_ports
 
-        ports = free_ports(6)
+        ports = find_free_ports(6)
         self._ports = ports[:3]
         peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
         clients = [f"http://127.0.0.1:{port}" for port in self._ports]

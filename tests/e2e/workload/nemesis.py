@@ -16,7 +16,7 @@ from random import Random
 
 from raftctl import Client
 from raftctl.cluster import partitions
-from raftctl.cluster.partitions import Pair
+from raftctl.cluster.partitions import Cut
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import is_alive, send_signal, wait_gone
 from tests.e2e.conftest import ProcessCluster
@@ -69,7 +69,7 @@ class Nemesis:
         self._cluster = cluster
         self._leader = leader
         self._members: tuple[str, ...] = NODES
-        self._cuts: frozenset[Pair] = frozenset()
+        self._cuts: frozenset[Cut] = frozenset()
         self._random = Random(f"{seed}/nemesis")
         self._history = history
         self._stopping = stopping
@@ -148,7 +148,7 @@ class Nemesis:
 
     def _isolate(self, victim: str, _: str) -> Fault:
         return self._cut(
-            f"isolate {victim}", (victim,), self._cuts | partitions.around([victim], self._nodes())
+            f"isolate {victim}", (victim,), self._cuts | partitions.isolate([victim], self._nodes())
         )
 
     def _part(self, victim: str, other: str) -> Fault:
@@ -157,7 +157,7 @@ class Nemesis:
             f"part {victim} {other} from the rest", few, partitions.partition([few], self._nodes())
         )
 
-    def _cut(self, words: str, touched: tuple[str, ...], pairs: Iterable[Pair]) -> Fault:
+    def _cut(self, words: str, touched: tuple[str, ...], pairs: Iterable[Cut]) -> Fault:
         self._write_cuts(pairs)
         return Fault(words, touched, lambda: self._write_cuts(()))
 
@@ -166,7 +166,7 @@ class Nemesis:
     def _start(self, *names: str) -> None:
         self._do("node", "start", *names)
 
-    def _write_cuts(self, pairs: Iterable[Pair]) -> None:
+    def _write_cuts(self, pairs: Iterable[Cut]) -> None:
         """Write the file of cuts directly, because a raftctl command would be slow on a busy machine."""
         self._cuts = frozenset(pairs)
         replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)))

@@ -30,7 +30,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirecto
 @pytest.fixture
 def stopped(directory: ClusterDirectory) -> ClusterRecord:
     """Write the files of three members and a worker, as if they had run once. No process can use their stores."""
-    *member_ports, worker_port = ports.free_ports(4)
+    *member_ports, worker_port = ports.find_free_ports(4)
     directory.path.mkdir(parents=True)
     files = join_files.prepare(directory.path, "c", [f"{HOST}:{port}" for port in member_ports], None)
     record = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (), complete=True)

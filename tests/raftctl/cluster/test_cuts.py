@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.cluster.partitions import around, partition, sides
+from raftctl.cluster.partitions import find_exact_groups, isolate, partition
 from raftctl.errors import UsageError
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
@@ -28,18 +28,22 @@ def test_an_invalid_partition_is_refused(groups: list[list[str]]) -> None:
 
 
 def test_isolated_nodes_are_also_cut_off_from_each_other() -> None:
-    assert around(["n1", "n2"], NAMES) == partition([["n1"], ["n2"]], NAMES)
+    assert isolate(["n1", "n2"], NAMES) == partition([["n1"], ["n2"]], NAMES)
 
 
 def test_cuts_are_shown_as_groups_only_if_they_are_a_partition() -> None:
-    assert sides(around(["n3"], NAMES), NAMES) == [["n1", "n2", "n4", "n5"], ["n3"]]
-    assert sides([("n1", "n2")], NAMES) is None
-    assert sides([], NAMES) == [list(NAMES)]
+    assert find_exact_groups(isolate(["n3"], NAMES), NAMES) == [["n1", "n2", "n4", "n5"], ["n3"]]
+    assert find_exact_groups([("n1", "n2")], NAMES) is None
+    assert find_exact_groups([], NAMES) == [list(NAMES)]
 
 
-@given(st.lists(st.sampled_from(range(3)), min_size=5, max_size=5).filter(lambda sides: len(set(sides)) > 1))
+@given(
+    st.lists(st.sampled_from(range(3)), min_size=5, max_size=5).filter(
+        lambda find_exact_groups: len(set(find_exact_groups)) > 1
+    )
+)
 def test_the_groups_of_any_partition_follow_from_its_cuts(where: list[int]) -> None:
     groups = [[name for name, side in zip(NAMES, where, strict=True) if side == one] for one in set(where)]
-    found = sides(partition(groups, NAMES), NAMES)
+    found = find_exact_groups(partition(groups, NAMES), NAMES)
     assert found is not None
     assert sorted(found) == sorted(groups)

@@ -55,7 +55,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for path, text in (("ssh", SSH), ("home/idle", IDLE_RAFTD)):
         (found / path).write_text(text)
         (found / path).chmod(0o700)
-    monkeypatch.setattr("raftctl.cluster.hosts.LOGOUT_S", 0)
+    monkeypatch.setattr("raftctl.cluster.hosts.LOGOUT_DELAY_S", 0)
     monkeypatch.setenv("HOSTS", str(found))
     monkeypatch.setenv(
         "PATH", os.pathsep.join((str(found), str(Path(sys.executable).parent), os.environ["PATH"]))

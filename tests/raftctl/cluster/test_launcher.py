@@ -84,10 +84,10 @@ def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
 def test_nodes_get_new_ports_and_run_although_another_one_fails(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    taken, *free = ports.free_ports(3)
+    taken, *free = ports.find_free_ports(3)
     choices = [(taken, free[0]), tuple(free)]
     with socket.create_server((HOST, taken)), monkeypatch.context() as patch:
-        patch.setattr(ports, "free_ports", lambda *_: choices.pop(0))
+        patch.setattr(ports, "find_free_ports", lambda *_: choices.pop(0))
         assert raftctl("cluster up -n 1 --workers 1").out.startswith("c: 1 node and 1 worker up in ")
     assert raftctl("kill n1 w1").out == "killed n1, w1\n"
     (directory.data("w1") / "identity.json").write_text("damaged")

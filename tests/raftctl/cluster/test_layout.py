@@ -233,27 +233,27 @@ def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: p
     """A machine may have only IPv6. Then every port fails, and always will."""
     monkeypatch.setattr(ports, "HOST", "192.0.2.1")  # reserved for documentation, so no machine has it
     with pytest.raises(CliError, match=r"need the address 192\.0\.2\.1, which this machine does not offer"):
-        ports.free_ports(1)
+        ports.find_free_ports(1)
     with pytest.raises(CliError, match="does not offer"):
-        ports.taken_port(21_000)
+        ports.find_port_conflict(21_000)
 
 
 @pytest.mark.parametrize("other", [1, 2], ids=["metrics", "connections"])
 def test_a_node_gets_a_port_only_if_its_other_ports_are_free(
     monkeypatch: pytest.MonkeyPatch, other: int
 ) -> None:
-    first, second, third = ports.free_ports(3)
-    taken = ports.ports_of(first)[other]
+    first, second, third = ports.find_free_ports(3)
+    taken = ports.node_ports(first)[other]
     with socket.create_server(("127.0.0.1", taken)):
-        assert ports.taken_port(first) == taken
-        assert ports.taken_port(second) is None
+        assert ports.find_port_conflict(first) == taken
+        assert ports.find_port_conflict(second) is None
         monkeypatch.setattr(ports, "_candidates", lambda: iter([first, second, third]))
-        assert ports.free_ports(1, reserved={ports.ports_of(second)[other]}) == (third,)
+        assert ports.find_free_ports(1, reserved={ports.node_ports(second)[other]}) == (third,)
 
 
 def test_the_search_for_a_free_port_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "OUTGOING_FILE", Path(os.devnull, "none"))
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", Path(os.devnull, "none"))
     monkeypatch.setattr(ports, "PORTS", range(21_000, 21_040))
-    monkeypatch.setattr(ports, "LAST_TRIES", 0)
+    monkeypatch.setattr(ports, "FALLBACK_ATTEMPTS", 0)
     with pytest.raises(CliError, match="not enough free ports"):
-        ports.free_ports(41)
+        ports.find_free_ports(41)

@@ -3,7 +3,7 @@
 import pytest
 
 from raftctl.client.nodes import Member, Membership
-from raftctl.cluster.membership import check_quorum_without, why_no_vote, why_still_needed
+from raftctl.cluster.membership import check_quorum_without, explain_non_voter, explain_pending_removal
 from raftctl.discovery.endpoints import start_command
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -48,10 +48,10 @@ def test_a_removal_that_would_lose_the_quorum_names_a_voter_to_start() -> None:
 def test_a_removed_node_is_needed_until_enough_voters_know_of_it(
     has_applied: dict[str, bool], force: bool, reason: str
 ) -> None:
-    assert why_still_needed("n1", members("n2 n3", "n4"), has_applied, force=force) == reason
+    assert explain_pending_removal("n1", members("n2 n3", "n4"), has_applied, force=force) == reason
 
 
 def test_a_node_votes_only_when_the_change_is_complete() -> None:
-    assert why_no_vote(members("n1", "n2"), "n2") == "n2 is a learner"
-    assert why_no_vote(members("n1 n2", joint=True), "n2") == "the change is not complete yet"
-    assert why_no_vote(members("n1 n2"), "n2") == ""
+    assert explain_non_voter(members("n1", "n2"), "n2") == "n2 is a learner"
+    assert explain_non_voter(members("n1 n2", joint=True), "n2") == "the change is not complete yet"
+    assert explain_non_voter(members("n1 n2"), "n2") == ""

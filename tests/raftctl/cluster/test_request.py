@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.spawn import run_options
-from raftctl.cluster.up_options import UpRequest
+from raftctl.cluster.spawn import build_run_args
+from raftctl.cluster.up_options import UpOptions
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
@@ -18,77 +18,77 @@ RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1",
 
 
 def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirectory) -> None:
-    record = replace(RECORD, options=UpRequest(slots=0).options())
-    assert "--slots=0" in run_options(directory, record, NodeRecord("n1", "01", 4001))
-    assert "--slots=1" in run_options(directory, record, NodeRecord("w1", "", 4003, worker=True))
+    record = replace(RECORD, options=UpOptions(slots=0).resolve())
+    assert "--slots=0" in build_run_args(directory, record, NodeRecord("n1", "01", 4001))
+    assert "--slots=1" in build_run_args(directory, record, NodeRecord("w1", "", 4003, worker=True))
 
 
 def test_only_a_single_node_gets_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
     requests = (
-        UpRequest(size=1),
-        UpRequest(size=1, slots=0),
-        UpRequest(size=1, workers=1),
-        UpRequest(size=5),
+        UpOptions(size=1),
+        UpOptions(size=1, slots=0),
+        UpOptions(size=1, workers=1),
+        UpOptions(size=5),
     )
-    assert [request.options().slots for request in requests] == [128, 0, 1, 1]
+    assert [request.resolve().slots for request in requests] == [128, 0, 1, 1]
 
 
 def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:
-    assert UpRequest().options() == ClusterOptions(1, ("python", "shell"))
-    assert UpRequest(allow=("shell",)).options().allow == ("shell",)
-    assert UpRequest(allow=("none",)).options().allow == ()
+    assert UpOptions().resolve() == ClusterOptions(1, ("python", "shell"))
+    assert UpOptions(allow=("shell",)).resolve().allow == ("shell",)
+    assert UpOptions(allow=("none",)).resolve().allow == ()
 
 
 def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_path: Path) -> None:
     file = tmp_path / "raftd.toml"
     file.write_text('slots = 2\nallow = "shell"\ntick_ms = 40\n')
-    options = UpRequest(config=file).options()
+    options = UpOptions(config=file).resolve()
     assert (options.slots, options.allow) == (2, ("shell",))
-    assert UpRequest(slots=3, allow=("none",), config=file).options() == replace(options, slots=3, allow=())
-    UpRequest(config=file).check_met_by(replace(RECORD, options=options))
+    assert UpOptions(slots=3, allow=("none",), config=file).resolve() == replace(options, slots=3, allow=())
+    UpOptions(config=file).check_matches(replace(RECORD, options=options))
     file.write_text("tick_ms = 60\n")
     with pytest.raises(CliError, match="another settings file"):
-        UpRequest(config=file).check_met_by(replace(RECORD, options=options))
+        UpOptions(config=file).check_matches(replace(RECORD, options=options))
 
 
 @pytest.mark.parametrize(("text", "problem"), [("allow = [", "not valid TOML"), ("slots = []", "slots")])
 def test_a_wrong_settings_file_is_refused(tmp_path: Path, text: str, problem: str) -> None:
     (tmp_path / "raftd.toml").write_text(text)
     with pytest.raises(UsageError, match=rf"raftd\.toml .*{problem}"):
-        UpRequest(config=tmp_path / "raftd.toml").options()
+        UpOptions(config=tmp_path / "raftd.toml").resolve()
 
 
 def test_a_restart_changes_only_the_options_that_it_names() -> None:
     before = ClusterOptions(2, ("python",), fault_injection=False, metrics=True)
-    assert UpRequest().changed(before) == before
-    assert UpRequest(allow=("shell",)).changed(before) == replace(before, allow=("python", "shell"))
-    assert UpRequest(allow=("none",), metrics=False).changed(before) == replace(
+    assert UpOptions().apply_to(before) == before
+    assert UpOptions(allow=("shell",)).apply_to(before) == replace(before, allow=("python", "shell"))
+    assert UpOptions(allow=("none",), metrics=False).apply_to(before) == replace(
         before, allow=(), metrics=False
     )
 
 
 def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
-    UpRequest().check_met_by(RECORD)
-    UpRequest(size=1, workers=0, slots=1, allow=("shell",), metrics=False).check_met_by(RECORD)
+    UpOptions().check_matches(RECORD)
+    UpOptions(size=1, workers=0, slots=1, allow=("shell",), metrics=False).check_matches(RECORD)
 
 
 @pytest.mark.parametrize(
     ("request_", "difference", "try_"),
     [
-        (UpRequest(size=5), "1 node, not 5", "raftctl node add"),
-        (UpRequest(workers=2), "0 workers, not 2", "raftctl node add"),
-        (UpRequest(slots=2), "other options", "raftctl cluster restart"),
-        (UpRequest(allow=("none",)), "other options", "raftctl cluster restart"),
-        (UpRequest(fault_injection=False), "other options", "raftctl cluster restart"),
-        (UpRequest(log_format="json"), "other options", "raftctl cluster restart"),
-        (UpRequest(slow=True), "fast elections", "another NAME"),
-        (UpRequest(backup=Backup(Path("a.backup"), "")), "a backup", "another NAME"),
+        (UpOptions(size=5), "1 node, not 5", "raftctl node add"),
+        (UpOptions(workers=2), "0 workers, not 2", "raftctl node add"),
+        (UpOptions(slots=2), "other options", "raftctl cluster restart"),
+        (UpOptions(allow=("none",)), "other options", "raftctl cluster restart"),
+        (UpOptions(fault_injection=False), "other options", "raftctl cluster restart"),
+        (UpOptions(log_format="json"), "other options", "raftctl cluster restart"),
+        (UpOptions(slow=True), "fast elections", "another NAME"),
+        (UpOptions(backup=Backup(Path("a.backup"), "")), "a backup", "another NAME"),
     ],
 )
-def test_up_refuses_a_cluster_that_differs(request_: UpRequest, difference: str, try_: str) -> None:
+def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, try_: str) -> None:
     with pytest.raises(CliError, match=f"already exists, .*{difference}") as caught:
-        request_.check_met_by(RECORD)
+        request_.check_matches(RECORD)
     assert caught.value.exit_code is ExitCode.REJECTED
     assert try_ in caught.value.try_

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftctl.cluster.resource_split import Share, Shares, divide, node_labels
+from raftctl.cluster.resource_split import ResourceSplit, Share, assign_labels, split_resources
 from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
@@ -17,7 +17,7 @@ from raftd.errors import InvalidRequest
 WHOLE = Share(9000, ("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")
 THREE = ClusterRecord("c", "c", "now", ClusterOptions(), tuple(NodeRecord(one, "", 1) for one in NAMES), True)
-FIRST = divide(Shares(WHOLE, {}), THREE, NAMES, NAMES)
+FIRST = split_resources(ResourceSplit(WHOLE, {}), THREE, NAMES, NAMES)
 
 
 def test_nodes_with_slots_get_equal_shares() -> None:
@@ -27,23 +27,25 @@ def test_nodes_with_slots_get_equal_shares() -> None:
         "n3": Share(3000, ("2",)),
     }
     record = replace(THREE, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
-    shares = divide(Shares(WHOLE, {}), record, record.names, record.names)
+    shares = split_resources(ResourceSplit(WHOLE, {}), record, record.names, record.names)
     assert shares.nodes == dict.fromkeys(NAMES, Share()) | {"w1": WHOLE}
 
 
 def test_a_node_that_starts_gets_what_no_other_node_has() -> None:
     new = NodeRecord("n4", "", 1)
-    assert divide(FIRST, THREE.with_node(new), {"n2", "n4"}, ["n4"]).nodes["n4"] == Share()
-    assert divide(FIRST, THREE.without_node("n2"), {"n3"}, ["n3"]).nodes["n3"] == Share(6000, ("1", "2"))
+    assert split_resources(FIRST, THREE.with_node(new), {"n2", "n4"}, ["n4"]).nodes["n4"] == Share()
+    assert split_resources(FIRST, THREE.without_node("n2"), {"n3"}, ["n3"]).nodes["n3"] == Share(
+        6000, ("1", "2")
+    )
     replacing = THREE.with_node(replace(new, replaces="n2"))
-    assert divide(FIRST, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
-    assert divide(FIRST, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"] == FIRST.nodes["n2"]
+    assert split_resources(FIRST, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
+    assert split_resources(FIRST, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"] == FIRST.nodes["n2"]
 
 
 def test_a_rolling_restart_of_nodes_without_shares_divides_equally() -> None:
-    shares = Shares(WHOLE, {})
+    shares = ResourceSplit(WHOLE, {})
     for name in reversed(NAMES):
-        shares = divide(shares, THREE, {name}, NAMES)
+        shares = split_resources(shares, THREE, {name}, NAMES)
     assert shares == FIRST
 
 
@@ -58,7 +60,7 @@ def test_running_nodes_keep_their_shares_and_nothing_is_given_twice(steps: list[
             continue
         if name not in record.names:
             record = record.with_node(NodeRecord(name, "", 1, replaces="n1" * (step == "replace")))
-        shares = divide(shares, record, {*record.names} - running.keys(), [name])
+        shares = split_resources(shares, record, {*record.names} - running.keys(), [name])
         running.setdefault(name, shares.nodes[name])
         assert running.items() <= shares.nodes.items()
         gpus = [gpu for share in shares.nodes.values() for gpu in share.gpus]
@@ -70,7 +72,7 @@ def test_the_machine_is_looked_at_again_only_if_no_node_runs(
     directory: ClusterDirectory, stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def gpus() -> list[str]:
-        return [labels["gpus"] for labels in node_labels(directory, stopped, stopped.names).values()]
+        return [labels["gpus"] for labels in assign_labels(directory, stopped, stopped.names).values()]
 
     monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
     assert gpus() == ["0", "1", "", ""]
@@ -91,7 +93,7 @@ def test_the_labels_of_the_settings_file_are_kept_or_divided(
 ) -> None:
     directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
     record = replace(stopped, options=ClusterOptions(config="digest"))
-    assert node_labels(directory, record, record.names)["n2"] == {"zone": "a", "mem": "2048M", "gpus": "6"}
+    assert assign_labels(directory, record, record.names)["n2"] == {"zone": "a", "mem": "2048M", "gpus": "6"}
     directory.config_file.write_text('labels = { mem = "high" }')
     with pytest.raises(InvalidRequest, match=directory.config_file.name):
-        node_labels(directory, record, record.names)
+        assign_labels(directory, record, record.names)

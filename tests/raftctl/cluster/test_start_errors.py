@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.nodes import NodeInfo
-from raftctl.cluster.readiness import sentence, why_not_ready
-from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, ended_early, lost_store
+from raftctl.cluster.readiness import explain_unready, format_reasons
+from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, early_exit_error, lost_store_error
 from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
@@ -38,15 +38,15 @@ LOST = NotInitialised("data", "it is empty")
     ],
 )
 def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, lack: str) -> None:
-    assert why_not_ready(info, leader, 9) == lack
-    assert not lack or sentence({"n2": lack, "n3": lack}).startswith("n2, n3 ")
+    assert explain_unready(info, leader, 9) == lack
+    assert not lack or format_reasons({"n2": lack, "n3": lack}).startswith("n2, n3 ")
 
 
 def refused(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the error for a node that has refused its data directory."""
     directory.stderr(name).write_text(f"error: refused\ntry: {error.try_}\n")
     last_error.write(directory.error_file(name), error)
-    return ended_early(directory, name, 3)
+    return early_exit_error(directory, name, 3)
 
 
 @pytest.mark.usefixtures("stopped")
@@ -70,7 +70,7 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     assert refused(directory, "w1", LOST).try_ == "raftctl node remove w1, then raftctl node add --worker"
     for name in ("n2", "n3"):
         shutil.rmtree(directory.data(name))
-    second = lost_store(directory, stopped, "n2")
+    second = lost_store_error(directory, stopped, "n2")
     assert second.try_.endswith("raftctl cluster recover c --into FILE")
     without_quorum = Degraded(stopped, [second, failure])
     assert without_quorum.message.startswith("no quorum: 1 of 3 members run; n2 cannot be started")
@@ -109,7 +109,7 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
 ) -> None:
     directory.log("n2").write_text("a line of an earlier start\n")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
-    failure = ended_early(directory, "n2", 1)
+    failure = early_exit_error(directory, "n2", 1)
     assert failure.message.endswith("No space left on device")
     assert (failure.log_lines, failure.try_) == ((), "free some disk space, then raftctl node start n2")
 
@@ -117,7 +117,7 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
 @pytest.mark.usefixtures("stopped")
 def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirectory) -> None:
     missing = {"n1": "does not answer", "n2": "does not answer", "w1": "knows no leader"}
-    late = NotReady(directory, missing, [ended_early(directory, "n3", -9)])
+    late = NotReady(directory, missing, [early_exit_error(directory, "n3", -9)])
     assert late.message == (
         "not ready in time: n1, n2 do not answer; w1 knows no leader; n3 exited during its start (signal 9)"
     )

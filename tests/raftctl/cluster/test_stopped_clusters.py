@@ -89,7 +89,7 @@ def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
-    monkeypatch.setattr(machines, "LEFTOVER_GRACE_S", 0.1)
+    monkeypatch.setattr(machines, "ORPHAN_GRACE_S", 0.1)
     deaf, left, bystander = start(), start(**{MARK_VARIABLE: directory.mark(stopped, "n2")}), start()
     directory.write_process("n1", deaf)
     directory.write_process("n3", replace(bystander, started="0"))  # n3 had this pid before
@@ -257,12 +257,12 @@ def test_an_interrupted_deletion_continues(
 def test_new_ports_are_neither_those_of_stopped_clusters_nor_those_for_outgoing_connections(
     stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(ports, "OUTGOING_FILE", tmp_path / "range")
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
     (tmp_path / "range").write_text("10500\t65535\n")
-    assert all(10_000 <= port < 10_500 for port in ports.free_ports(9))
+    assert all(10_000 <= port < 10_500 for port in ports.find_free_ports(9))
     (tmp_path / "range").write_text("1\t2\n")
     monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped.nodes])
-    with ports.chosen_ports(1, 1.0) as (port,):
+    with ports.reserve_ports(1, 1.0) as (port,):
         assert port not in ports.PORTS
 
 
@@ -277,7 +277,7 @@ def test_the_list_has_a_row_for_each_cluster_or_says_how_to_create_one(raftctl: 
 async def test_an_emptied_member_keeps_only_its_name_and_address(
     directory: ClusterDirectory, stopped: ClusterRecord
 ) -> None:
-    await Launcher(directory).empty("n2")
+    await Launcher(directory).wipe("n2")
     node = directory.require().node("n2")
     assert node == replace(stopped.node("n2"), store_id="", joined=False)
     assert directory.join_file(node).exists()

@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Submission
-from raftctl.cluster.readiness import after_repairs
+from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands import doctor
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES
@@ -81,7 +81,7 @@ async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluste
 def test_too_few_copies_are_an_error(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_S", 0.0)
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
     cluster.put_blob(b"enough copies")
     cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
     assert "error    1 blob with too few copies" in shell("doctor").out
@@ -92,10 +92,10 @@ def test_too_few_copies_are_an_error(
 async def test_a_check_waits_for_a_short_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_S", DEADLINE_S)
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
     cluster.propose(DropCopies("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
-        assert not (await after_repairs(client.cluster_view)).lacking_blobs
+        assert not (await wait_for_repairs(client.cluster_view)).lacking_blobs
 
 
 @pytest.mark.parametrize("is_file", [False, True])

@@ -27,8 +27,8 @@ def worker(ticket: str = "", *, free: int = 0, pool: str = "cpu") -> NodeRow:
 
 
 def pool_with(*nodes: NodeRow, most: int = 10) -> Pool:
-    pool = Pool("cpu", most, look_s=10)
-    pool.note_nodes(nodes, 0)
+    pool = Pool("cpu", most, poll_interval_s=10)
+    pool.observe_nodes(nodes, 0)
     return pool
 
 
@@ -60,39 +60,40 @@ def test_a_new_pool_asks_only_for_what_is_missing(
 def test_a_pool_gives_up_after_three_allocations_in_a_row_without_a_worker() -> None:
     pool = pool_with()
     for allocation in "12345":
-        pool.note_submitted(allocation, f"ticket-{allocation}")
+        pool.record_submitted(allocation, f"ticket-{allocation}")
         if allocation == "3":
-            pool.note_nodes([replace(worker("ticket-3"), health="lost")], 10)
+            pool.observe_nodes([replace(worker("ticket-3"), health="lost")], 10)
         assert pool.plan({}, 1) == Plan(1)
-    pool.note_submitted("6", "ticket-6")
+    pool.record_submitted("6", "ticket-6")
     assert pool.plan({"7": WAITS}, 5) == Plan(cancel=("7",))
-    assert (pool.gives_up, [*pool.failed]) == (True, ["4", "5", "6"])
+    assert (pool.should_abort, [*pool.failed]) == (True, ["4", "5", "6"])
 
 
 @pytest.mark.parametrize(
-    ("free", "waiting_later", "gives_up"), [(4, {"t1", "t2"}, True), (3, {"t1"}, False), (4, {"t2"}, False)]
+    ("free", "waiting_later", "should_abort"),
+    [(4, {"t1", "t2"}, True), (3, {"t1"}, False), (4, {"t2"}, False)],
 )
 def test_a_pool_gives_up_if_its_workers_stay_idle_while_their_task_waits(
-    free: int, waiting_later: set[str], gives_up: bool
+    free: int, waiting_later: set[str], should_abort: bool
 ) -> None:
     pool = pool_with()
     for allocation in "123":
         assert pool.plan({}, 1, {"t1"}) == Plan(1)
-        pool.note_submitted(allocation, allocation)
-        pool.note_nodes([worker(allocation, free=free)], 0)
+        pool.record_submitted(allocation, allocation)
+        pool.observe_nodes([worker(allocation, free=free)], 0)
         pool.plan({allocation: RUNS}, 1, waiting_later)
-        pool.note_nodes([], 0)
+        pool.observe_nodes([], 0)
     pool.plan({}, 1, {"t1"})
-    assert pool.gives_up == gives_up
+    assert pool.should_abort == should_abort
 
 
 def test_allocations_that_were_cancelled_or_not_watched_have_not_failed() -> None:
     pool = pool_with()
-    pool.note_submitted("1", "a")
-    pool.note_cancelled("1")
+    pool.record_submitted("1", "a")
+    pool.record_cancelled("1")
     pool.plan({}, 0)
-    pool.note_submitted("2", "b")
-    pool.note_nodes([], 3600)
+    pool.record_submitted("2", "b")
+    pool.observe_nodes([], 3600)
     pool.plan({}, 0)
     assert not pool.failed
 
@@ -108,7 +109,7 @@ def test_allocations_that_were_cancelled_or_not_watched_have_not_failed() -> Non
     ],
 )
 def test_the_time_limit_is_read_from_the_options_of_sbatch(options: str, minutes: float) -> None:
-    assert engines.slurm_time_ms(options.split()) == minutes * 60_000
+    assert engines.parse_slurm_time_ms(options.split()) == minutes * 60_000
 
 
 class Engine:
