@@ -51,7 +51,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
     monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 10.0)
-    monkeypatch.setattr(messages, "EXPLAIN_S", 10.0)
+    monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
     monkeypatch.setattr(kinds, "LOOK_TIMEOUT_S", 10.0)
 
 

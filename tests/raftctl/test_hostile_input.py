@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from raftctl.cli.dispatch import run
 from raftctl.cluster.up_options import UpOptions
-from raftctl.commands.render.differences import differences
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
+from raftctl.commands.render.differences import find_differences
+from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
 from raftctl.dashboard import recording
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -100,8 +100,8 @@ def scene(path: Path) -> None:
         elements = read_bundle(make_bundle(path))
     except BundleError as error:
         raise CliError(str(error)) from None
-    frame_of(elements)
-    differences(elements)
+    read_frame_settings(elements)
+    find_differences(elements)
 
 
 def command(*words: str) -> Callable[[Path], object]:

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
+from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
 from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from tests.tasks.scenes import write_scene
@@ -366,16 +366,16 @@ def test_the_size_of_a_frame_is_that_of_the_scene(tmp_path: Path) -> None:
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <film type="hdrfilm"><integer name="width" value="640"/></film>
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
-    assert frame_of(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
+    assert read_frame_settings(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
     included = read_bundle(make_bundle(write_scene(tmp_path / "mine")))
-    assert frame_of(included) == {"width": 777, "height": 333, "samples": 1000}
+    assert read_frame_settings(included) == {"width": 777, "height": 333, "samples": 1000}
 
 
 def test_parameters_replace_the_defaults_of_the_scene(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
-    assert frame_of(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
+    assert read_frame_settings(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
     packed = ET.parse(unpacked(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
     assert [one.get("value") for one in packed.iter("default")] == ["4"]
     with pytest.raises(BundleError, match="has no parameter sp; it needs <default"):

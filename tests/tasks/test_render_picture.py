@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.commands.render.image import (
-    Picture,
+    Image,
     Tile,
     TileError,
     assemble,
@@ -23,7 +23,7 @@ from raftctl.commands.render.image import (
     encode_png,
     read_tile,
     read_tiles,
-    write_picture,
+    write_image,
 )
 from raftd.tasks.render.frame import FrameSpec, TileRequest
 from raftd.tasks.render.tile import encode
@@ -51,7 +51,7 @@ def test_every_pixel_is_in_its_place(width: int, height: int, data: st.DataObjec
     )
     tiles = data.draw(st.permutations(tiles_of(frame)))
     expected = b"".join(pixel(x, y) for y in range(height) for x in range(width))
-    assert assemble(tiles) == Picture(width, height, expected)
+    assert assemble(tiles) == Image(width, height, expected)
 
 
 FRAME = FrameSpec(11, 7, 3, 2)
@@ -99,9 +99,9 @@ def test_tiles_that_do_not_form_a_frame_are_refused() -> None:
             assemble(given_tiles)
 
 
-def sample_picture() -> Picture:
+def sample_picture() -> Image:
     draw = random.Random(3).random
-    return Picture(9, 5, struct.pack("<135f", *(1.5 * draw() for _ in range(135))))
+    return Image(9, 5, struct.pack("<135f", *(1.5 * draw() for _ in range(135))))
 
 
 def srgb(value: float) -> int:
@@ -150,7 +150,7 @@ def test_a_png_contains_the_picture_in_srgb() -> None:
 
 def test_files_are_equal_only_if_all_pixels_are_equal() -> None:
     picture = sample_picture()
-    other = Picture(9, 5, struct.pack("<f", 0.0) + picture.pixels[4:])
+    other = Image(9, 5, struct.pack("<f", 0.0) + picture.pixels[4:])
     for encode_file in (encode_png, encode_exr):
         assert encode_file(picture) == encode_file(sample_picture())
         assert encode_file(picture) != encode_file(other)
@@ -161,9 +161,9 @@ def test_an_exr_file_is_written_without_helper_threads() -> None:
     # With one CPU, Mitsuba has no helper threads. Use a separate process, which can be stopped if it hangs.
     program = """
 import drjit
-from raftctl.commands.render.image import Picture, encode_exr
+from raftctl.commands.render.image import Image, encode_exr
 drjit.set_thread_count(0)
-assert encode_exr(Picture(1, 1, bytes(12)))
+assert encode_exr(Image(1, 1, bytes(12)))
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
@@ -172,11 +172,11 @@ def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     path = tmp_path / "out.png"
     path.write_bytes(b"older")
     with pytest.raises(TileError, match="cannot have 3 bytes"):
-        write_picture(Picture(9, 5, b"abc"), path)
+        write_image(Image(9, 5, b"abc"), path)
     assert path.read_bytes() == b"older"
-    write_picture(sample_picture(), path)
+    write_image(sample_picture(), path)
     assert path.read_bytes() == encode_png(sample_picture())
-    write_picture(sample_picture(), tmp_path / "OUT.EXR")
+    write_image(sample_picture(), tmp_path / "OUT.EXR")
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
 
 

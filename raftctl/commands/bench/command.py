@@ -19,7 +19,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status
 from raftctl.cluster.launcher import Launcher
 from raftctl.commands.bench import measurements
-from raftctl.commands.bench.measurements import MEASUREMENTS, Conditions, Figure, Finding, Workbench
+from raftctl.commands.bench.measurements import MEASUREMENTS, Baseline, BenchResult, Finding, Workbench
 from raftctl.commands.cluster.local import open_launcher
 from raftctl.errors import CliError, UsageError
 from raftctl.views import style
@@ -68,23 +68,23 @@ async def bench(
         if launcher is not None:
             _check_failover(status)
         if status.pending or status.running:
-            say(options, f"note: the figures are lower than usual, because of {_others(status)}")
-        chosen, skipped = _allowed(status, names or (), is_local=options.address is None)
+            say(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
+        chosen, skipped = _select_measurements(status, names or (), is_local=options.address is None)
         share_s = duration_s / (len(chosen) + kill_leader)
         bench = Workbench(client)
         show("looking at the disks")
-        found = await measurements.look(bench, local=options.address is None)
-        figures: dict[str, Figure] = {}
+        found = await measurements.probe_baseline(bench, local=options.address is None)
+        figures: dict[str, BenchResult] = {}
         rows: list[dict[str, Any]] = []
         for name in chosen:
             one = MEASUREMENTS[name]
-            show(f"{name}: {one.what} ({len(rows) + 1} of {len(chosen) + kill_leader})")
+            show(f"{name}: {one.description} ({len(rows) + 1} of {len(chosen) + kill_leader})")
             figures[name] = await one.run(bench, share_s)
-            rows.append(_row(name, one.what, figures[name]))
+            rows.append(_result_to_json(name, one.description, figures[name]))
         if launcher is not None:
-            figure = await _failovers(bench, launcher, share_s, show)
-            rows.append(_row(FAILOVER, "from the leader's death to the next submission", figure))
-    said = measurements.findings(found, figures.get("commit"))
+            figure = await _measure_failover(bench, launcher, share_s, show)
+            rows.append(_result_to_json(FAILOVER, "from the leader's death to the next submission", figure))
+    said = measurements.diagnose(found, figures.get("commit"))
     value = {
         "cluster": client.cluster,
         "leader": status.leader,
@@ -92,12 +92,14 @@ async def bench(
         "slots": sum(row.slots for row in status.nodes),
         "measurements": rows,
         "skipped": skipped,
-        **_conditions(found, said),
+        **_conditions_to_json(found, said),
     }
-    emit(options, value, [row["name"] for row in rows], lambda: _page(value, said))
+    emit(options, value, [row["name"] for row in rows], lambda: _render_report(value, said))
 
 
-def _allowed(status: Status, names: Sequence[str], *, is_local: bool) -> tuple[list[str], dict[str, str]]:
+def _select_measurements(
+    status: Status, names: Sequence[str], *, is_local: bool
+) -> tuple[list[str], dict[str, str]]:
     """Return the measurements that the cluster can run, and why it cannot run the others.
 
     Raises:
@@ -122,7 +124,7 @@ def _allowed(status: Status, names: Sequence[str], *, is_local: bool) -> tuple[l
     return chosen, skipped
 
 
-def _others(status: Status) -> str:
+def _describe_load(status: Status) -> str:
     return f"{status.running} running and {status.pending} waiting tasks"
 
 
@@ -130,7 +132,7 @@ def _check_failover(status: Status) -> None:
     """Raise CliError if killing the leader could disturb other work or lose the quorum."""
     if status.pending or status.running:
         raise CliError(
-            f"killing the leader would disturb other work: {_others(status)}",
+            f"killing the leader would disturb other work: {_describe_load(status)}",
             "raftctl cluster wait --for idle",
             ExitCode.REJECTED,
         )
@@ -142,16 +144,16 @@ def _check_failover(status: Status) -> None:
         )
 
 
-async def _failovers(
+async def _measure_failover(
     bench: Workbench, launcher: Launcher, duration_s: float, show: Callable[[str], None]
-) -> Figure:
+) -> BenchResult:
     """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
-    figure = Figure()
+    figure = BenchResult()
     end_s = time.monotonic() + duration_s
     while not figure.times_ms or time.monotonic() < end_s:
         show(f"{FAILOVER}: killing the leader (kill {len(figure.times_ms) + 1})")
         figure.times_ms.append(await measurements.kill_leader(bench, launcher))
-    await bench.clean()
+    await bench.clean_up()
     return figure
 
 
@@ -161,39 +163,39 @@ async def _failovers(
 _COLOURS = {"good": "green", "slow_disk": "yellow", "busy_machine": "yellow"}
 
 
-def _row(name: str, what: str, figure: Figure) -> dict[str, Any]:
+def _result_to_json(name: str, description: str, figure: BenchResult) -> dict[str, Any]:
     """Return one measurement as data for JSON. If only single operations were timed, `per_second` is null."""
     return {
         "name": name,
-        "what": what,
-        "p50_ms": _rounded(figure.p50_ms),
-        "p99_ms": _rounded(figure.p99_ms),
-        "per_second": _rounded(figure.per_second),
+        "what": description,
+        "p50_ms": _round_float(figure.p50_ms),
+        "p99_ms": _round_float(figure.p99_ms),
+        "per_second": _round_float(figure.per_second),
         "count": len(figure.times_ms) or None,
         "rounds": len(figure.rates) or None,
     }
 
 
-def _conditions(found: Conditions, said: Sequence[Finding]) -> dict[str, Any]:
+def _conditions_to_json(found: Baseline, said: Sequence[Finding]) -> dict[str, Any]:
     """Return the state of the nodes before the measurements, and the findings, as data for JSON."""
     return {
-        **{key: _rounded(value) for key, value in dump_fields(found, fsync_ms="").items()},
-        "fsync_ms": {name: _rounded(value) for name, value in found.fsync_ms.items()},
+        **{key: _round_float(value) for key, value in dump_fields(found, fsync_ms="").items()},
+        "fsync_ms": {name: _round_float(value) for name, value in found.fsync_ms.items()},
         "findings": [dump_fields(one, try_="try") for one in said],
     }
 
 
-def _page(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
+def _render_report(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
     """Return the table of the measurements, and what they mean."""
     table = style.make_table(
-        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_places(value)
+        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_describe_cluster(value)
     )
     for one in value["measurements"]:
         table.add_row(
             Text(one["name"], style="bold"),
             one["what"],
-            _ms(one["p50_ms"]),
-            _ms(one["p99_ms"]),
+            _format_ms(one["p50_ms"]),
+            _format_ms(one["p99_ms"]),
             "-" if one["per_second"] is None else f"{one['per_second']:,.0f}",
         )
     parts: list[RenderableType] = [table, Text()]
@@ -207,13 +209,13 @@ def _page(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
     return Group(*parts)
 
 
-def _places(value: Mapping[str, Any]) -> str:
+def _describe_cluster(value: Mapping[str, Any]) -> str:
     return f"nodes {value['nodes']}, slots {value['slots']}, leader {value['leader']}"
 
 
-def _ms(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     return "-" if value is None else f"{value:,.1f} ms" if value < 100 else f"{value:,.0f} ms"
 
 
-def _rounded(value: Any) -> Any:
+def _round_float(value: Any) -> Any:
     return round(value, 3) if isinstance(value, float) else value

@@ -30,10 +30,10 @@ from raftd.errors import ExitCode
 
 PYTHON = "python"
 ROUND_S = 1.0
-CALLERS = 64
-BURST = 1_000
+CONCURRENCY = 64
+BURST_SIZE = 1_000
 DELAY_MS = 3_600_000
-IDS_AT_ONCE = 2_000
+CLEANUP_BATCH_SIZE = 2_000
 """The cluster cancels or deletes at most this many tasks for one request."""
 
 
@@ -45,18 +45,18 @@ class Workbench:
         self._name = f"raftctl bench {secrets.token_hex(4)}"
         self._noop = Submission("noop", name=self._name)
         # This task never runs: it would start after an hour, but is deleted earlier.
-        self._stored = replace(self._noop, delay_ms=DELAY_MS)
+        self._delayed = replace(self._noop, delay_ms=DELAY_MS)
         self._caller = client.with_options(name=self._name)
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
 
-    async def store(self) -> None:
+    async def submit_delayed(self) -> None:
         """Submit a task that does not start; return when a majority has it on disk."""
-        self._tasks.append((await self.client.submit(self._stored)).task_id)
+        self._tasks.append((await self.client.submit(self._delayed)).task_id)
 
-    async def store_many(self, count: int) -> None:
+    async def submit_delayed_batch(self, count: int) -> None:
         """Submit several tasks that do not start, in one request."""
-        for reply in await self.client.submit_many([self._stored] * count):
+        for reply in await self.client.submit_many([self._delayed] * count):
             if isinstance(reply, Exception):
                 raise reply
             self._tasks.append(reply.task_id)
@@ -85,12 +85,12 @@ class Workbench:
         self._tasks += futures
         await self.client.gather(futures)
 
-    async def clean(self) -> None:
+    async def clean_up(self) -> None:
         """Cancel the submitted tasks that have not ended, and delete all of them."""
         tasks, self._tasks = self._tasks, []
         jobs, self._jobs = self._jobs, []
-        for first in range(0, len(tasks), IDS_AT_ONCE):
-            cancelled = await self.client.cancel(*tasks[first : first + IDS_AT_ONCE])
+        for first in range(0, len(tasks), CLEANUP_BATCH_SIZE):
+            cancelled = await self.client.cancel(*tasks[first : first + CLEANUP_BATCH_SIZE])
             running = [one.id for one in cancelled if one.id and not one.state.terminal]
             if running:
                 await self.client.wait(running)
@@ -100,18 +100,18 @@ class Workbench:
             await self.client.wait_job(job_id)
             await self.client.purge(job_id)
 
-    async def clean_after_error(self) -> None:
+    async def clean_up_after_error(self) -> None:
         """Delete all tasks, also those whose ids are unknown because the error interrupted their submission."""
         # Submit one more task. The client sends requests in order, so when this one is answered, the cluster also has
         # all tasks of the interrupted submission. So the list of tasks is complete.
-        await self.store()
+        await self.submit_delayed()
         self._jobs = []
         self._tasks = [task.task_id async for task in self.client.tasks() if task.name == self._name]
-        await self.clean()
+        await self.clean_up()
 
 
 @dataclass(slots=True)
-class Figure:
+class BenchResult:
     """The result of a measurement: either times of single operations, or rates of whole rounds.
 
     Attributes:
@@ -144,60 +144,68 @@ class Measurement:
 
     Attributes:
         what: a few words for the table.
-        round: function that does the work of one round, and adds its times or its rate to the `Figure`.
+        round: function that does the work of one round, and adds its times or its rate to the `BenchResult`.
         kind: the kind of the tasks. At least one node must allow it.
     """
 
-    what: str
-    round: Callable[[Workbench, Figure], Awaitable[None]]
+    description: str
+    round: Callable[[Workbench, BenchResult], Awaitable[None]]
     kind: str = "noop"
 
-    async def run(self, bench: Workbench, duration_s: float) -> Figure:
+    async def run(self, bench: Workbench, duration_s: float) -> BenchResult:
         """Run rounds for about this long, but at least one. Delete the tasks of each round, also after an error."""
-        figure = Figure()
+        figure = BenchResult()
         end_s = time.monotonic() + duration_s
         while True:
             began_s = time.monotonic()
             try:
                 await self.round(bench, figure)
             except BaseException:  # this includes Ctrl-C
-                await bench.clean_after_error()
+                await bench.clean_up_after_error()
                 raise
-            await bench.clean()
+            await bench.clean_up()
             now_s = time.monotonic()
             # Stop if less than half of the time of a round is left.
             if now_s + (now_s - began_s) / 2 >= end_s:
                 return figure
 
 
-async def _single(action: Callable[[Workbench], Awaitable[None]], bench: Workbench, figure: Figure) -> None:
+async def _latency_round(
+    action: Callable[[Workbench], Awaitable[None]], bench: Workbench, figure: BenchResult
+) -> None:
     """Repeat one operation for a round, and store how long each one took."""
-    figure.times_ms += await timing.one_at_a_time(partial(action, bench), ROUND_S)
+    figure.times_ms += await timing.measure_latency(partial(action, bench), ROUND_S)
 
 
-async def _burst(
-    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, figure: Figure
+async def _burst_round(
+    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, figure: BenchResult
 ) -> None:
     """Start many operations together, and store their rate."""
-    figure.rates.append(await timing.burst(partial(action, bench), BURST))
+    figure.rates.append(await timing.measure_burst(partial(action, bench), BURST_SIZE))
 
 
-async def _callers(bench: Workbench, figure: Figure) -> None:
-    figure.rates.append(await timing.at_once(bench.store, CALLERS, ROUND_S))
+async def _concurrent_round(bench: Workbench, figure: BenchResult) -> None:
+    figure.rates.append(await timing.measure_throughput(bench.submit_delayed, CONCURRENCY, ROUND_S))
 
 
 MEASUREMENTS = {
-    "commit": Measurement("submissions, one at a time", partial(_single, Workbench.store)),
-    "commits": Measurement(f"submissions by {CALLERS} callers", _callers),
-    "bulk": Measurement(f"{BURST:,} submissions in one request", partial(_burst, Workbench.store_many)),
-    "task": Measurement("no-op tasks, one at a time", partial(_single, Workbench.run_task)),
-    "array": Measurement(f"an array of {BURST:,} no-op tasks", partial(_burst, Workbench.run_array)),
-    "call": Measurement("Python calls, one at a time", partial(_single, Workbench.call), PYTHON),
-    "calls": Measurement(f"{BURST:,} Python calls at once", partial(_burst, Workbench.call_many), PYTHON),
+    "commit": Measurement("submissions, one at a time", partial(_latency_round, Workbench.submit_delayed)),
+    "commits": Measurement(f"submissions by {CONCURRENCY} callers", _concurrent_round),
+    "bulk": Measurement(
+        f"{BURST_SIZE:,} submissions in one request", partial(_burst_round, Workbench.submit_delayed_batch)
+    ),
+    "task": Measurement("no-op tasks, one at a time", partial(_latency_round, Workbench.run_task)),
+    "array": Measurement(
+        f"an array of {BURST_SIZE:,} no-op tasks", partial(_burst_round, Workbench.run_array)
+    ),
+    "call": Measurement("Python calls, one at a time", partial(_latency_round, Workbench.call), PYTHON),
+    "calls": Measurement(
+        f"{BURST_SIZE:,} Python calls at once", partial(_burst_round, Workbench.call_many), PYTHON
+    ),
 }
 
 
-PROBES = 20
+PROBE_COUNT = 20
 SLOW_FSYNC_MS = 10.0
 LATE_MS = 100.0
 """If a timer in a node's event loop fires this late, the node had to wait for a processor."""
@@ -206,7 +214,7 @@ BUSY_LOAD = 1.5
 
 
 @dataclass(frozen=True, slots=True)
-class Conditions:
+class Baseline:
     """The state of the nodes before the measurements, when the cluster had little to do.
 
     Attributes:
@@ -241,20 +249,20 @@ class Finding:
     try_: str = ""
 
 
-async def look(bench: Workbench, *, local: bool) -> Conditions:
+async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
     """Submit a few tasks. After each one, ask the nodes how long the last write to their logs took."""
     before = await bench.client.admin.node_infos()
     load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
     writes: defaultdict[str, list[float]] = defaultdict(list)
     infos = before
-    for _ in range(PROBES):
-        await bench.store()
+    for _ in range(PROBE_COUNT):
+        await bench.submit_delayed()
         infos = await bench.client.admin.node_infos()
         for name, info in infos.items():
             if info.role != "worker":
                 writes[name].append(info.fsync_ms)
-    await bench.clean()
-    return Conditions(
+    await bench.clean_up()
+    return Baseline(
         fsync_ms={name: median(found) for name, found in sorted(writes.items())},
         fsync_max_ms=max((info.fsync_max_ms for info in infos.values()), default=0.0),
         late_ms=max((info.late_ms for info in before.values()), default=0.0),
@@ -262,7 +270,7 @@ async def look(bench: Workbench, *, local: bool) -> Conditions:
     )
 
 
-def findings(found: Conditions, commit: Figure | None) -> list[Finding]:
+def diagnose(found: Baseline, commit: BenchResult | None) -> list[Finding]:
     """Return what the figures mean: whether something slows the cluster down, and what limits a commit."""
     said = []
     slow = [f"{name} {ms:.0f} ms" for name, ms in found.fsync_ms.items() if ms > SLOW_FSYNC_MS]
@@ -290,11 +298,11 @@ def findings(found: Conditions, commit: Figure | None) -> list[Finding]:
     if not said:
         said.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
     if commit is not None and commit.p50_ms is not None:
-        said.append(_limit(found.commit_fsync_ms, commit.p50_ms))
+        said.append(_find_bottleneck(found.commit_fsync_ms, commit.p50_ms))
     return said
 
 
-def _limit(fsync_ms: float, commit_ms: float) -> Finding:
+def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
     """Say whether a commit spends most of its time on writing to disks."""
     disk_ms = min(fsync_ms, commit_ms)
     share = f"the disk takes {disk_ms:.1f} of {commit_ms:.1f} ms"
@@ -319,7 +327,7 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
         raise CliError("the leader has no process on this machine", "raftctl status", ExitCode.UNAVAILABLE)
     began_s = time.monotonic()
     send_signal(process.identity, signal.SIGKILL)
-    await bench.store()
+    await bench.submit_delayed()
     took_ms = 1000 * (time.monotonic() - began_s)
     outcome = await launcher.start()
     if outcome.failures:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 Action = Callable[[], Awaitable[object]]
 
 
-async def one_at_a_time(action: Action, duration_s: float) -> list[float]:
+async def measure_latency(action: Action, duration_s: float) -> list[float]:
     """Repeat an action for this long, at least once. Return how long each call took, in milliseconds."""
     times_ms: list[float] = []
     end_s = time.monotonic() + duration_s
@@ -25,17 +25,17 @@ async def one_at_a_time(action: Action, duration_s: float) -> list[float]:
     return times_ms
 
 
-async def at_once(action: Action, callers: int, duration_s: float) -> float:
+async def measure_throughput(action: Action, callers: int, duration_s: float) -> float:
     """Let several callers repeat an action at the same time. Return the number of calls per second.
 
     Each caller repeats it for `duration_s`, but at least once.
     """
     began_s = time.monotonic()
-    times_ms = await asyncio.gather(*(one_at_a_time(action, duration_s) for _ in range(callers)))
+    times_ms = await asyncio.gather(*(measure_latency(action, duration_s) for _ in range(callers)))
     return sum(map(len, times_ms)) / (time.monotonic() - began_s)
 
 
-async def burst(action: Callable[[int], Awaitable[object]], count: int) -> float:
+async def measure_burst(action: Callable[[int], Awaitable[object]], count: int) -> float:
     """Run an action that makes `count` calls. Return the number of calls per second."""
     began_s = time.monotonic()
     await action(count)

@@ -23,7 +23,7 @@ from raftctl.commands.pool.engines import (
 )
 from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.pool.variables import find_withheld_variables
-from raftctl.commands.submit.option_values import pair
+from raftctl.commands.submit.option_values import parse_pair
 from raftctl.discovery.target import NAME
 from raftctl.errors import UsageError
 from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
@@ -125,7 +125,7 @@ def _ms(option: str, text: str) -> int:
 
 
 def _labels(words: list[str]) -> dict[str, str]:
-    labels = dict(pair("--label", word) for word in words)
+    labels = dict(parse_pair("--label", word) for word in words)
     if taken := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
         raise UsageError(f"the pool sets the label {min(taken)} itself", "choose another name")
     check_labels(labels.items())

@@ -24,20 +24,20 @@ from raftctl.client.calls.requests import new_request_id
 from raftctl.client.errors import TaskFailed, Unavailable
 from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
 from raftctl.commands.render import image
-from raftctl.commands.render.differences import differences, other_way
+from raftctl.commands.render.differences import find_differences, suggest_mitsuba
 from raftctl.commands.render.image import FrameOptions, Tile, TileError
-from raftctl.commands.render.scenes import BundleError, frame_of, make_bundle, read_bundle
-from raftctl.commands.submit.option_values import pair
+from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
+from raftctl.commands.submit.option_values import parse_pair
 from raftctl.commands.submit.send import send
-from raftctl.commands.waiting.messages import after_submission, say_continues
-from raftctl.commands.waiting.progress import showing_progress
+from raftctl.commands.waiting.messages import post_submit_error, report_detached
+from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest
 
 app = CommandGroup()
 
 DEFAULT_FILE = Path("render.png")
-FETCHES_AT_ONCE = 4
+MAX_CONCURRENT_FETCHES = 4
 FETCH_TIMEOUT_S = 120.0
 
 Scene = Annotated[
@@ -99,10 +99,10 @@ async def render(
     """
     began_s = time.monotonic()
     file = options.output_file or DEFAULT_FILE
-    parameters = dict(pair("--define", text) for text in define or ())
+    parameters = dict(parse_pair("--define", text) for text in define or ())
     if parameters and scene is None:
         raise UsageError("--define is for your own scene", "raftctl render SCENE.xml -D NAME=VALUE")
-    bundle = None if scene is None else _bundle(scene, parameters)
+    bundle = None if scene is None else _pack_scene(scene, parameters)
     try:
         image.check_output(file)
         grid = image.parse_tiles(tiles)
@@ -111,7 +111,7 @@ async def render(
     frame = FrameOptions(width, height, samples, grid, seed)
     if_refused = ""
     if scene is not None and bundle is not None:
-        frame, if_refused = _examine(options, scene, parameters, bundle, frame)
+        frame, if_refused = _inspect_scene(options, scene, parameters, bundle, frame)
     if assemble is not None:
         try:
             image.assemble_file(assemble, file)
@@ -125,24 +125,24 @@ async def render(
         frame = replace(frame, scene=f"blob:{digest}")
     try:
         job = await _submit(options, client, frame, priority, request_id or new_request_id())
-        summary = await _finish(options, client, job, file, began_s)
+        summary = await _finish_render(options, client, job, file, began_s)
     except (InvalidRequest, TaskFailed) as error:
         # The cluster checks the size of the frame, and Mitsuba finds some faults only while it renders.
         error.try_ = if_refused or error.try_
         raise
-    output.emit(options, summary, [str(file)], lambda: ending(summary))
+    output.emit(options, summary, [str(file)], lambda: format_summary(summary))
 
 
-def _examine(
+def _inspect_scene(
     options: GlobalOptions, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
 ) -> tuple[FrameOptions, str]:
-    """Refuse a scene, or say what tiles change in it. Return the frame with its size, and `other_way`."""
+    """Refuse a scene, or say what tiles change in it. Return the frame with its size, and `suggest_mitsuba`."""
     try:
         elements = read_bundle(bundle)
     except BundleError as error:
-        raise UsageError(f"{scene}: {error}", other_way(scene, parameters, error.elements)) from None
-    size = _size(frame_of(elements), frame.width, frame.height, frame.samples)
-    notes, unchanged = differences(elements), other_way(scene, parameters, elements)
+        raise UsageError(f"{scene}: {error}", suggest_mitsuba(scene, parameters, error.elements)) from None
+    size = _resolve_size(read_frame_settings(elements), frame.width, frame.height, frame.samples)
+    notes, unchanged = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
     for note in notes and [*notes, unchanged]:
@@ -150,7 +150,7 @@ def _examine(
     return FrameOptions(*size, frame.tiles, frame.seed), unchanged
 
 
-def _size(
+def _resolve_size(
     of_scene: Mapping[str, int], width: int | None, height: int | None, samples: int | None
 ) -> tuple[int | None, int | None, int | None]:
     """Return the width, height and samples of the frame: the options, or else those of the scene.
@@ -165,14 +165,14 @@ def _size(
     return width or own_width, height or own_height, samples or of_scene.get("samples")
 
 
-def _bundle(scene: Path, parameters: Mapping[str, str]) -> bytes:
+def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
     if scene == Path():  # Path("") is equal to Path("."); a shell variable that is not set gives ""
         raise UsageError("SCENE is empty or a directory", "raftctl render SCENE.xml")
     try:
         return make_bundle(scene, parameters)
     except (BundleError, UsageError) as error:
         if scene.suffix == ".xml":
-            raise UsageError(str(error), other_way(scene, parameters)) from None
+            raise UsageError(str(error), suggest_mitsuba(scene, parameters)) from None
         raise UsageError(
             str(error)
             if isinstance(error, UsageError)
@@ -193,14 +193,14 @@ async def _submit(
         literal_braces=True,  # scene names and parameters are not templates
         request_id=request_id,
     )
-    [job] = await send(options, client, submission, prints_ids=False)
+    [job] = await send(options, client, submission, show_ids=False)
     continued = " (continued)" if job.duplicate else ""
     tiles = count_of(len(job.task_ids), "tile")
-    output.say(options, f"{job.job_id}{continued}: {frame.words}{tiles}, request id {request_id}")
+    output.say(options, f"{job.job_id}{continued}: {frame.size_prefix}{tiles}, request id {request_id}")
     return job
 
 
-async def _finish(
+async def _finish_render(
     options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, began_s: float
 ) -> dict[str, Any]:
     """Wait for the tiles, write the picture to `file`, and return the summary that ``-o json`` prints."""
@@ -208,16 +208,16 @@ async def _finish(
     try:
         # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
         (tasks, fetched), _ = await asyncio.gather(
-            _collect(options, client, job), asyncio.to_thread(image.load_mitsuba)
+            _collect_tiles(options, client, job), asyncio.to_thread(image.load_mitsuba)
         )
         whole = image.assemble(fetched)
-        await asyncio.to_thread(image.write_picture, whole, file)
+        await asyncio.to_thread(image.write_image, whole, file)
     except asyncio.CancelledError:
-        say_continues(options, (job.job_id,))
+        report_detached(options, (job.job_id,))
         output.say(options, f"to continue, {again}")
         raise
     except OSError as error:
-        raise CliError(after_submission(error, job.job_id).message, again) from error
+        raise CliError(post_submit_error(error, job.job_id).message, again) from error
     return {
         "output": str(file),
         "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),
@@ -232,7 +232,7 @@ async def _finish(
     }
 
 
-async def _collect(
+async def _collect_tiles(
     options: GlobalOptions, client: AsyncClient, job: Accepted
 ) -> tuple[Sequence[Task], list[Tile]]:
     """Wait for the tasks of the job, and return them and their tiles.
@@ -242,7 +242,7 @@ async def _collect(
     Raises:
         TaskFailed: a tile could not be rendered; the others were cancelled.
     """
-    limit = asyncio.Semaphore(FETCHES_AT_ONCE)
+    limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
     tiles: list[Tile] = []
 
     async def fetch(task: Task) -> None:
@@ -267,7 +267,7 @@ async def _collect(
         fetches.create_task(fetch(task))
 
     try:
-        async with showing_progress(options, client, [job.job_id], {}), task_group() as fetches:
+        async with show_progress(options, client, [job.job_id], {}), task_group() as fetches:
             tasks = await client.wait(
                 job.task_ids,
                 job_id=job.job_id,
@@ -275,12 +275,12 @@ async def _collect(
                 on_interruption=partial(output.say, options),
             )
     except TaskFailed:
-        await _cancel_rest(client, job.job_id)
+        await _cancel_remaining(client, job.job_id)
         raise
     return tasks, tiles
 
 
-async def _cancel_rest(client: AsyncClient, job_id: str) -> None:
+async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
     try:
         await client.cancel(job_id)
     except Unavailable as error:
@@ -297,7 +297,7 @@ def _was_lost(task: Task) -> bool:
     return any(attempt.outcome in lost for attempt in task.attempts)
 
 
-def ending(summary: Mapping[str, Any]) -> str:
+def format_summary(summary: Mapping[str, Any]) -> str:
     """Return the line to print when the picture is complete."""
     again = summary["rendered_again"]
     return (

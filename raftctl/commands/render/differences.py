@@ -9,30 +9,30 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element
 
-_POLARIZING = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
+_POLARIZING_TYPES = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
 _POLARIZED_VARIANT = "scalar_spectral_polarized"
-_SPECTRA = frozenset({"blackbody", "irregular", "regular"})
-_UNCHANGED = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
+_SPECTRUM_TYPES = frozenset({"blackbody", "irregular", "regular"})
+_HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
 """The settings that become options of the frame, and those that the suffix of the output file replaces."""
 
 
-def differences(elements: Sequence[Element]) -> list[str]:
+def find_differences(elements: Sequence[Element]) -> list[str]:
     """Return a line for each thing in a scene that tiles change or ignore."""
     found = []
-    if polarizing := _types(elements, _POLARIZING):
+    if polarizing := _find_types(elements, _POLARIZING_TYPES):
         found.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
     if _has_spectra(elements):
         found.append("tiles are rendered in RGB, so the spectra of the scene are reduced to three colours")
     first, *others = (element for element in elements if element.tag == "sensor")
     if others:
         found.append(f"only the first of the {1 + len(others)} sensors is rendered")
-    found += _replaced(first)
+    found += _describe_overrides(first)
     if any(one.tag == "integrator" and one.find("*[@name='timeout']") is not None for one in elements):
         found.append("the timeout of the integrator is ignored")
     return found
 
 
-def _replaced(sensor: Element) -> Iterator[str]:
+def _describe_overrides(sensor: Element) -> Iterator[str]:
     """Yield the differences of the film and the sampler. A scene that names none gets Mitsuba's defaults."""
     for place, what, default, used in (
         ("film", "film", "hdrfilm", "hdrfilm"),
@@ -47,17 +47,17 @@ def _replaced(sensor: Element) -> Iterator[str]:
             name, value = setting.get("name", setting.tag), setting.get("value", "")
             if (
                 setting.tag != "rfilter"
-                and name not in _UNCHANGED
+                and name not in _HANDLED_SETTINGS
                 and (name, value) != ("pixel_format", "rgb")
             ):
                 yield f"the {tag}'s {name}{value and '='}{value} is ignored"
 
 
-def other_way(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:
+def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:
     """Return the advice on how to render a scene without changes, in the variant that its elements need."""
     # Always name a variant: by default Mitsuba chooses one that needs a GPU or a suitable version of LLVM.
     variant = "scalar_spectral" if _has_spectra(elements) else "scalar_rgb"
-    if _types(elements, _POLARIZING | {"stokes"}):
+    if _find_types(elements, _POLARIZING_TYPES | {"stokes"}):
         variant = _POLARIZED_VARIANT
     unknown = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
     defined = (f"-D{name}={value}" for name, value in parameters.items())
@@ -65,7 +65,7 @@ def other_way(scene: Path, parameters: Mapping[str, str], elements: Sequence[Ele
     return f"Mitsuba as a program renders the scene as it is{unknown}: {shlex.join(words)}"
 
 
-def _types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:
+def _find_types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:
     return sorted(wanted.intersection(element.get("type") for element in elements))
 
 
@@ -73,4 +73,4 @@ def _has_spectra(elements: Sequence[Element]) -> bool:
     # A <spectrum> with one number is grey. Others have a file, or pairs such as 400:0.1.
     spectra = (element for element in elements if element.tag == "spectrum")
     is_listed = any("filename" in one.attrib or ":" in one.get("value", "") for one in spectra)
-    return is_listed or bool(_types(elements, _SPECTRA))
+    return is_listed or bool(_find_types(elements, _SPECTRUM_TYPES))

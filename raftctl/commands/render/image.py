@@ -59,7 +59,7 @@ class Tile:
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class Image:
     """A whole frame: linear RGB, little-endian float32, row by row from the top left."""
 
     width: int
@@ -91,7 +91,7 @@ def read_tiles(data: bytes) -> Iterator[Tile]:
         yield tile
 
 
-def assemble(tiles: Iterable[Tile]) -> Picture:
+def assemble(tiles: Iterable[Tile]) -> Image:
     """Put the tiles of one frame together, in any order.
 
     Raises:
@@ -106,7 +106,7 @@ def assemble(tiles: Iterable[Tile]) -> Picture:
     placed: set[int] = set()
     area = 0
     for tile in (first, *rest):
-        _check_belongs(tile, first, placed)
+        _check_same_frame(tile, first, placed)
         placed.add(tile.number)
         area += tile.width * tile.height
         row_bytes = tile.width * PIXEL_BYTES
@@ -119,7 +119,7 @@ def assemble(tiles: Iterable[Tile]) -> Picture:
         raise TileError(f"{len(missing)} of {first.tile_count} tiles are missing: {shown}")
     if area != first.frame_width * first.frame_height:
         raise TileError(f"the tiles cover {area} of {first.frame_width * first.frame_height} pixels")
-    return Picture(first.frame_width, first.frame_height, bytes(pixels))
+    return Image(first.frame_width, first.frame_height, bytes(pixels))
 
 
 def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
@@ -151,7 +151,7 @@ def _check_placement(tile: Tile) -> None:
         raise TileError(f"tile {tile.number} of {tile.tile_count} is outside of its frame")
 
 
-def _check_belongs(tile: Tile, first: Tile, placed: set[int]) -> None:
+def _check_same_frame(tile: Tile, first: Tile, placed: set[int]) -> None:
     shape = (tile.frame_width, tile.frame_height, tile.tile_count, tile.frame_digest)
     if shape != (first.frame_width, first.frame_height, first.tile_count, first.frame_digest):
         raise TileError(f"tiles {first.number} and {tile.number} are from different frames")
@@ -190,7 +190,7 @@ class FrameOptions:
         return self.tiles[0] * self.tiles[1]
 
     @property
-    def words(self) -> str:
+    def size_prefix(self) -> str:
         """Return the size as the beginning of a message: ``"640x360 pixels, "``, or ``""`` for the default size."""
         return f"{self.width}x{self.height} pixels, " if self.width and self.height else ""
 
@@ -231,7 +231,7 @@ def check_output(path: Path) -> None:
         raise ValueError(f"{path.parent}: there is no such directory")
 
 
-def write_picture(picture: Picture, path: Path) -> None:
+def write_image(picture: Image, path: Path) -> None:
     """Write a picture as PNG or EXR, depending on the suffix. An existing file is replaced completely or not at all.
 
     Raises:
@@ -253,17 +253,17 @@ def assemble_file(tiles: Path, path: Path) -> None:
         OSError: a file cannot be read or written.
     """
     check_output(path)
-    write_picture(assemble(read_tiles(read_file(tiles))), path)
+    write_image(assemble(read_tiles(read_file(tiles))), path)
 
 
-def encode_png(picture: Picture) -> bytes:
+def encode_png(picture: Image) -> bytes:
     """Return the picture as PNG: sRGB, 8 bits per channel."""
     mi = load_mitsuba()
-    pixels = _bitmap(picture).convert(mi.Bitmap.PixelFormat.RGB, mi.Struct.Type.UInt8, srgb_gamma=True)
+    pixels = _to_bitmap(picture).convert(mi.Bitmap.PixelFormat.RGB, mi.Struct.Type.UInt8, srgb_gamma=True)
     return _encode(pixels, mi.Bitmap.FileFormat.PNG)
 
 
-def encode_exr(picture: Picture) -> bytes:
+def encode_exr(picture: Image) -> bytes:
     """Return the picture as OpenEXR: linear RGB, float32."""
     import drjit
 
@@ -272,12 +272,12 @@ def encode_exr(picture: Picture) -> bytes:
     threads = drjit.thread_count()
     drjit.set_thread_count(2)
     try:
-        return _encode(_bitmap(picture), load_mitsuba().Bitmap.FileFormat.OpenEXR)
+        return _encode(_to_bitmap(picture), load_mitsuba().Bitmap.FileFormat.OpenEXR)
     finally:
         drjit.set_thread_count(threads)
 
 
-def _bitmap(picture: Picture) -> Any:
+def _to_bitmap(picture: Image) -> Any:
     mi = load_mitsuba()
     stride = picture.width * PIXEL_BYTES
     if len(picture.pixels) != stride * picture.height:

@@ -27,7 +27,7 @@ ROOT_NAME: Final = "scene.xml"
 MAX_INCLUDE_DEPTH: Final = 15
 _NO_PARAMETERS: Final[Mapping[str, str]] = MappingProxyType({})
 _EPOCH: Final = (1980, 1, 1, 0, 0, 0)
-_UNSAFE = re.compile(r"[^A-Za-z0-9._-]+")
+_UNSAFE_CHARS = re.compile(r"[^A-Za-z0-9._-]+")
 
 
 class BundleError(ValueError):
@@ -59,10 +59,10 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
     """
     files: dict[str, bytes] = {}
     try:
-        files[ROOT_NAME] = _rewrite(scene, scene.parent, files, {}, depth=0, parameters=parameters)
+        files[ROOT_NAME] = _pack_document(scene, scene.parent, files, {}, depth=0, parameters=parameters)
     except RecursionError:
         raise BundleError(f"{scene}: its elements are nested too deeply") from None
-    return _zip(files)
+    return _build_zip(files)
 
 
 def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
@@ -93,7 +93,7 @@ def read_bundle(packed: bytes) -> list[ET.Element]:
     return elements
 
 
-def frame_of(elements: Sequence[ET.Element]) -> dict[str, int]:
+def read_frame_settings(elements: Sequence[ET.Element]) -> dict[str, int]:
     """Return the ``width``, ``height`` and ``samples`` of the first camera of a scene, as far as it sets them."""
     sensor = next(element for element in elements if element.tag == "sensor")
     places = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
@@ -107,7 +107,7 @@ def frame_of(elements: Sequence[ET.Element]) -> dict[str, int]:
     return found
 
 
-def _rewrite(
+def _pack_document(
     document: Path,
     root: Path,
     files: dict[str, bytes],
@@ -142,12 +142,12 @@ def _rewrite(
         attribute = filename_attribute(element)
         if attribute is None:
             continue
-        source = _find(element.get(attribute, ""), document, root)
+        source = _resolve_file(element.get(attribute, ""), document, root)
         if element.tag != "include":
             content = read_file(source, max_bytes=MAX_UNPACKED_BYTES)
         elif not (content := included.get(source, b"")):
-            content = included[source] = _rewrite(source, root, files, included, depth + 1)
-        name = _name_inside(source, content)
+            content = included[source] = _pack_document(source, root, files, included, depth + 1)
+        name = _archive_name(source, content)
         if Path(name).suffix.casefold() not in DATA_SUFFIXES:
             raise BundleError(
                 f"{document}: names {source.name}, which is not scene data "
@@ -159,7 +159,7 @@ def _rewrite(
     return rewritten
 
 
-def _find(name: str, document: Path, root: Path) -> Path:
+def _resolve_file(name: str, document: Path, root: Path) -> Path:
     if not name or "$" in name:
         raise BundleError(
             f"{document}: {name!r} cannot be used as a file name: only a path without parameters is supported"
@@ -171,13 +171,13 @@ def _find(name: str, document: Path, root: Path) -> Path:
     raise BundleError(f"{document}: names a file that does not exist: {name}")
 
 
-def _name_inside(source: Path, content: bytes) -> str:
+def _archive_name(source: Path, content: bytes) -> str:
     digest = hashlib.sha256(content).hexdigest()[:16]
     # Keep the suffix: the renderer detects the format by it.
-    return f"files/{digest}-{_UNSAFE.sub('_', source.name)}"
+    return f"files/{digest}-{_UNSAFE_CHARS.sub('_', source.name)}"
 
 
-def _zip(files: dict[str, bytes]) -> bytes:
+def _build_zip(files: dict[str, bytes]) -> bytes:
     buffer = io.BytesIO()
     # Do not compress the files: compressed bytes depend on the version of zlib.
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as archive:

@@ -13,18 +13,18 @@ from raftctl.client.blobs.files import matching_paths
 from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import used_in, validate_braces
 from raftctl.commands.submit.csv_rows import read_table
-from raftctl.commands.submit.option_values import array_range, content
+from raftctl.commands.submit.option_values import parse_array, read_input
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
-_NAME = r"\w[\w.-]*"
-_NUMBERS = r"(?a)(\d{1,18})\.\.(\d{1,18})"
-_MAX_NUMBERS = 1_000_000
+_NAME_PATTERN = r"\w[\w.-]*"
+_RANGE_PATTERN = r"(?a)(\d{1,18})\.\.(\d{1,18})"
+_MAX_RANGE_SIZE = 1_000_000
 """How many numbers ``1..10`` may stand for, to limit the memory of raftctl. The limit of the cluster is lower."""
 _BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 
 
-def array_for(options: GlobalOptions, task_options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
+def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
     """Return the array that the options describe; None for a single task.
 
     Args:
@@ -33,7 +33,7 @@ def array_for(options: GlobalOptions, task_options: TaskOptions, args: Sequence[
     Raises:
         UsageError: an option has a wrong value, options contradict each other, or values would not be used.
     """
-    if [*task_options.tables, task_options.stdin].count("-") > 1:
+    if [*task_options.value_files, task_options.stdin].count("-") > 1:
         raise UsageError(
             "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
         )
@@ -46,7 +46,7 @@ def array_for(options: GlobalOptions, task_options: TaskOptions, args: Sequence[
     )
     values: dict[str, Sequence[str]] = {}
     if task_options.each_line is not None:
-        values[""] = _lines(options, task_options)
+        values[""] = _read_lines(options, task_options)
     elif task_options.null:
         raise UsageError(
             "--null is only for --each-line", "find . -print0 | raftctl run -0 --each-line - ..."
@@ -68,12 +68,12 @@ def array_for(options: GlobalOptions, task_options: TaskOptions, args: Sequence[
     if values or task_options.array is not None:
         if not task_options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
             validate_braces((*texts, task_options.into), (*header, *values))
-        _refuse_unused(task_options, texts, tuple(values), table)
+        _check_placeholders(task_options, texts, tuple(values), table)
     if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
         output.say(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
-        _note_single_index(options, task_options.array)
-        return array_range(task_options.array, task_options.max_failures, task_options.at_once)
+        _warn_single_index(options, task_options.array)
+        return parse_array(task_options.array, task_options.max_failures, task_options.at_once)
     return ArrayRange.each(
         values, zipped=table, max_failures=task_options.max_failures, max_running=task_options.at_once
     )
@@ -86,7 +86,7 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
     comma is in double quotes, as in CSV. A pattern such as ``*.bam`` stands for files, unless it is in double quotes.
     """
     name, equals, listed = text.partition("=")
-    if not equals or not re.fullmatch(_NAME, name):
+    if not equals or not re.fullmatch(_NAME_PATTERN, name):
         raise UsageError(f"--each {text!r} is not of the form NAME=A,B,C", "--each lr=0.1,0.01")
     if not listed:
         raise UsageError(f"--each {text} has no values", f"--each {name}=A,B,C")
@@ -99,11 +99,13 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
         ) from None
     quoted = {found[1:-1].replace('""', '"') for found in re.findall(r'"(?:[^"]|"")*"', listed)}
     return name, [
-        one for value in values for one in (value not in quoted and _files(name, value)) or _numbers(value)
+        one
+        for value in values
+        for one in (value not in quoted and _expand_glob(name, value)) or _expand_range(value)
     ]
 
 
-def _files(name: str, pattern: str) -> list[str]:
+def _expand_glob(name: str, pattern: str) -> list[str]:
     """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
     is_pattern = glob.has_magic(pattern) and "\0" not in pattern
     found = matching_paths(os.path.expanduser(pattern)) if is_pattern else []
@@ -115,22 +117,24 @@ def _files(name: str, pattern: str) -> list[str]:
     return [f"./{name}" if name[0] == "-" else name for name in found]  # a file must not become an option
 
 
-def _numbers(value: str) -> Iterable[str]:
+def _expand_range(value: str) -> Iterable[str]:
     """Return the numbers that ``1..10`` stands for. Return another value unchanged."""
-    match = re.fullmatch(_NUMBERS, value)
+    match = re.fullmatch(_RANGE_PATTERN, value)
     if match is None:
         return (value,)
     first, last = int(match[1]), int(match[2])
-    if not first <= last < first + _MAX_NUMBERS:
-        raise UsageError(f"{value} must be 1 to {_MAX_NUMBERS} numbers in ascending order", "--each n=1..10")
+    if not first <= last < first + _MAX_RANGE_SIZE:
+        raise UsageError(
+            f"{value} must be 1 to {_MAX_RANGE_SIZE} numbers in ascending order", "--each n=1..10"
+        )
     padded = any(len(end) > 1 and end.startswith("0") for end in match.groups())
     width = len(match[2]) if padded else 0
     return [f"{number:0{width}}" for number in range(first, last + 1)]
 
 
-def _lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[str]:
+def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[str]:
     path = task_options.each_line or ""
-    lines, empty_count = split_lines(content(path, options.given_timeout_s), null=task_options.null)
+    lines, empty_count = split_lines(read_input(path, options.given_timeout_s), null=task_options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
@@ -153,7 +157,7 @@ def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
     return lines, len(parts) - len(lines)
 
 
-def _refuse_unused(
+def _check_placeholders(
     options: TaskOptions, texts: Sequence[str], names: tuple[str, ...], columns: Collection[str]
 ) -> None:
     """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used.
@@ -178,7 +182,7 @@ def _refuse_unused(
         )
 
 
-def _note_single_index(options: GlobalOptions, array: str | None) -> None:
+def _warn_single_index(options: GlobalOptions, array: str | None) -> None:
     """Tell a user who may want three tasks that ``--array 3`` makes one."""
     if array is not None and array.isdecimal() and int(array) > 1:
         last = int(array) - 1

@@ -15,11 +15,11 @@ from raftctl.cli.suggestions import as_run, options_of, with_separator
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Graph
-from raftctl.commands.submit.common_mistakes import note_not_waiting
+from raftctl.commands.submit.common_mistakes import warn_detached
 from raftctl.commands.submit.dependencies import DependencyResolver
-from raftctl.commands.submit.send import Work, submit_and_return, submit_and_wait
-from raftctl.commands.submit.submission import new_submission
-from raftctl.commands.submit.submission_file import from_file
+from raftctl.commands.submit.send import Workload, submit_and_wait, submit_detached
+from raftctl.commands.submit.submission import build_submission
+from raftctl.commands.submit.submission_file import load_submissions
 from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, with_task_options
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.discovery.cluster_files import cluster_names
@@ -60,7 +60,7 @@ class SubmitCommand(TaskCommand):
                 meant = with_separator(words, flags)
                 if close := get_close_matches(unknown, flags, n=1, cutoff=0.8):
                     meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
-                _refuse(invocation(ctx), f"no such option: {unknown}", words, meant)
+                _raise_if_corrected(invocation(ctx), f"no such option: {unknown}", words, meant)
             raise
         # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
         options = invocation(ctx)
@@ -72,12 +72,12 @@ class SubmitCommand(TaskCommand):
             message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
             del flags["-c"]
             options.cluster = None  # otherwise, `-c` would be added to the suggestion
-            _refuse(options, message, words, with_separator(words, flags))
+            _raise_if_corrected(options, message, words, with_separator(words, flags))
         if ctx.params["file"] is not None:
-            self._refuse_beside_file(ctx)
+            self._check_file_conflicts(ctx)
         return left
 
-    def _refuse_beside_file(self, ctx: Any) -> None:
+    def _check_file_conflicts(self, ctx: Any) -> None:
         """Raise UsageError for an option that ``--file`` would ignore: the file describes the tasks completely."""
         for parameter in self.params:
             name = parameter.name or ""
@@ -87,7 +87,7 @@ class SubmitCommand(TaskCommand):
                 raise UsageError(f"{typed} has no effect with --file", "write it into the file")
 
 
-def _refuse(options: GlobalOptions, message: str, typed: list[str], meant: list[str]) -> None:
+def _raise_if_corrected(options: GlobalOptions, message: str, typed: list[str], meant: list[str]) -> None:
     """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
     if meant != typed:
         words = [*options.words[: -len(typed)], *meant]
@@ -129,18 +129,18 @@ async def submit(
         return
     if not kind:
         raise UsageError("the kind of task is missing", "raftctl submit sleep 2")
-    submission = await new_submission(options, client, task_options, kind, args or ())
+    submission = await build_submission(options, client, task_options, kind, args or ())
     if wait or follow:
         await submit_and_wait(options, client, submission, follow=follow)
         return
-    [ident] = await submit_and_return(options, client, submission)
+    [ident] = await submit_detached(options, client, submission)
     if kind == "shell":
         if args and args[-1] in ("--wait", "--follow"):
             say(
                 options,
                 f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
             )
-        note_not_waiting(options, submission, ident)
+        warn_detached(options, submission, ident)
 
 
 async def _submit_file(
@@ -151,9 +151,9 @@ async def _submit_file(
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await from_file(path, DependencyResolver(options, client), options.given_timeout_s)
-    add_defaults = UserDefaults(options, client).add_to
-    work: Work
+    found = await load_submissions(path, DependencyResolver(options, client), options.given_timeout_s)
+    add_defaults = UserDefaults(options, client).apply
+    work: Workload
     if isinstance(found, Graph):
         tasks = tuple(replace(one, submission=add_defaults(one.submission)) for one in found.tasks)
         work = replace(found, tasks=tasks, request_id=found.request_id or request_id)
@@ -167,4 +167,4 @@ async def _submit_file(
         ]
         if wait and len(work) == 1:
             [work] = work
-    await (submit_and_wait if wait else submit_and_return)(options, client, work, request_id)
+    await (submit_and_wait if wait else submit_detached)(options, client, work, request_id)

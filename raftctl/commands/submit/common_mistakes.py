@@ -17,17 +17,17 @@ from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
 
-_KNOW_VALUES = ("find", "fd", "xargs", "parallel")
+_PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that replace ``{}`` themselves."""
 
-_READ_COMMANDS = ("bash", "sh", "zsh", "python", "python3", "ipython")
+_INTERACTIVE_PROGRAMS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 """Programs that read commands from the terminal if they have no arguments."""
 
-_DESCRIPTOR = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
+_FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 """What a shell writes in place of ``<(...)``. bash and zsh choose numbers from 10 on."""
 
 
-def refuse_misunderstood(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
+def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
     """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
     number = options.cluster
     if number is not None and number.isdecimal() and number not in cluster_names():
@@ -45,38 +45,38 @@ def refuse_misunderstood(options: GlobalOptions, kind: str, args: Sequence[str])
     if is_script(kind, *args):
         raise UsageError("a python task calls a function, and does not run a script", as_run(options.words))
     for word in args:
-        if "/fd/" in word and (found := re.search(_DESCRIPTOR, word)) and os.path.exists(found[1]):
+        if "/fd/" in word and (found := re.search(_FD_PATH_PATTERN, word)) and os.path.exists(found[1]):
             raise UsageError(
                 f"a task cannot open {found[1]}, which this shell has made for <(...) or >(...)",
                 "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
             )
 
 
-def note_not_waiting(options: GlobalOptions, submission: Submission, ident: str) -> None:
+def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Print notes about a program that was submitted to run in the background, if the user may expect more."""
     if not options.machine and _is_file(sys.stdout):
         say(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
     if submission.array is None:
-        note_values(options, submission.args)
+        warn_literal_placeholder(options, submission.args)
 
 
-def note_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
+def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
     """Print a note for each variable of the user that a task with GPUs does not get."""
     for name in GPU_VARIABLES if submission.gpus else ():
         if name in submission.env or (name == GPU_ORDER and name in os.environ):
             say(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
 
 
-def note_values(options: GlobalOptions, program: Sequence[str]) -> None:
+def warn_literal_placeholder(options: GlobalOptions, program: Sequence[str]) -> None:
     """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
-    if "{}" in program and os.path.basename(program[0]) not in _KNOW_VALUES:
+    if "{}" in program and os.path.basename(program[0]) not in _PLACEHOLDER_PROGRAMS:
         meant = example_for(["parallel"])
         say(options, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
 
 
-def note_terminal(options: GlobalOptions, program: Sequence[str]) -> None:
+def warn_interactive(options: GlobalOptions, program: Sequence[str]) -> None:
     """Print a note if a program without input reads commands from a terminal: it ends at once."""
-    if len(program) == 1 and os.path.basename(program[0]) in _READ_COMMANDS:
+    if len(program) == 1 and os.path.basename(program[0]) in _INTERACTIVE_PROGRAMS:
         say(options, f"note: {program[0]} gets no input, because tasks have no terminal")
 
 

@@ -9,10 +9,10 @@ from raftctl import views
 from raftctl.base.text import count_of
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.placeholders import MAX_KIND_CHARS, used_in
-from raftctl.commands.submit.option_values import content
+from raftctl.commands.submit.option_values import read_input
 from raftctl.errors import UsageError
 
-_KEPT_COLUMNS = 16
+_MAX_STORED_COLUMNS = 16
 """Tasks keep all cells of their row, for lists. Of a wider table, only the first and those that the command uses."""
 
 
@@ -29,11 +29,11 @@ def read_table(
         UsageError: the table is malformed, or lacks a column or a cell that the texts need.
     """
     file = "standard input" if path == "-" else path
-    rows = _rows(content(path, options.given_timeout_s).decode("utf-8-sig", "surrogateescape"), file)
+    rows = _parse_rows(read_input(path, options.given_timeout_s).decode("utf-8-sig", "surrogateescape"), file)
     if not rows:
         raise UsageError(f"--each-row: {file} is empty")
     first = min(rows)
-    header = _names([cell.strip() for cell in rows.pop(first)])
+    header = _parse_header([cell.strip() for cell in rows.pop(first)])
     names = tuple(name for name in header if name is not None)
     used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
@@ -57,12 +57,14 @@ def read_table(
     # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
     listed = views.data.CSV_COLUMNS
     own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
-    kept = used.union(valid if len(names) <= _KEPT_COLUMNS else [name for name in valid if name in own][:1])
+    kept = used.union(
+        valid if len(names) <= _MAX_STORED_COLUMNS else [name for name in valid if name in own][:1]
+    )
     places = {name: header.index(name) for name in names if name in kept}
     return names, {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
 
 
-def _names(header: Sequence[str]) -> list[str | None]:
+def _parse_header(header: Sequence[str]) -> list[str | None]:
     """Return the name of each column; None for a column that is left out.
 
     In the output of ``task list -o csv``, ``name`` is the name of the task, and ``{name}`` and ``{}`` are its values.
@@ -71,18 +73,18 @@ def _names(header: Sequence[str]) -> list[str | None]:
     return [braced.get(cell, cell) if cell and f"{{{cell}}}" not in braced else None for cell in header]
 
 
-def _delimiter(text: str) -> str:
+def _detect_delimiter(text: str) -> str:
     """Return what separates the cells. Spreadsheets in Europe write semicolons, and do not put commas in quotes."""
     header, *rows = re.findall(r"[^\r\n]+", re.sub(r'"[^"]*"', "x", text)) or [""]
     found = [one for one in "\t;," if one in header]
     return max(found, key=lambda one: sum(one in row for row in rows), default=",")
 
 
-def _rows(text: str, file: str) -> dict[int, list[str]]:
+def _parse_rows(text: str, file: str) -> dict[int, list[str]]:
     """Return the rows by the number of their first line, without those that have only empty cells."""
     if named := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
         text = text[named.end() :]
-    delimiter = named[1] if named else _delimiter(text)
+    delimiter = named[1] if named else _detect_delimiter(text)
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
     )

@@ -22,9 +22,9 @@ class DependencyResolver:
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._options = options
         self._client = client
-        self._found: dict[tuple[str, bool], list[selectors.Resolution]] = {}
+        self._cache: dict[tuple[str, bool], list[selectors.Resolution]] = {}
 
-    async def dependencies(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
+    async def resolve(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
         """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
 
         Args:
@@ -43,14 +43,14 @@ class DependencyResolver:
         for word, condition in parts:
             # With several, ``:failed`` would need all of them to fail, so an alarm would miss a failure.
             only_newest = condition in (Condition.EACH, Condition.FAILED)
-            for meant in await self._find(word, only_newest=only_newest):
+            for meant in await self._lookup(word, only_newest=only_newest):
                 ids = [meant.newest] if only_newest else meant.ids
                 found += [
                     Dependency(one, Condition.ANY if one in meant.ignored else condition) for one in ids
                 ]
         return tuple(found)
 
-    async def files(self, text: str) -> list[str]:
+    async def resolve_inputs(self, text: str) -> list[str]:
         """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
 
         Raises:
@@ -60,14 +60,14 @@ class DependencyResolver:
         first, *others = [found.start() for found in re.finditer(r":|\Z", text)]
         for end in (first, *others):
             with contextlib.suppress(UnknownName):
-                return [one.newest + text[end:] for one in await self._find(text[:end], only_newest=True)]
+                return [one.newest + text[end:] for one in await self._lookup(text[:end], only_newest=True)]
         raise selectors.unknown(text[:first])
 
-    async def _find(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
-        if (key := (word, only_newest)) not in self._found:
-            self._found[key] = await selectors.find(self._client, [word])
-            note_meanings(self._options, self._found[key], only_newest=only_newest)
-        return self._found[key]
+    async def _lookup(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
+        if (key := (word, only_newest)) not in self._cache:
+            self._cache[key] = await selectors.find(self._client, [word])
+            note_meanings(self._options, self._cache[key], only_newest=only_newest)
+        return self._cache[key]
 
 
 def split_condition(text: str) -> tuple[str, Condition]:

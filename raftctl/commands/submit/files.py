@@ -39,7 +39,7 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, naming_file
 
-_PATH = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
+_PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
 
 _QUOTED = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
@@ -47,11 +47,11 @@ _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|
 """Its group is the word after a ``>`` in a command line. It also matches quotes and ``>>``, to skip them."""
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
-_READING_S = 2.0
-_SHOWN = 5
+_STDIN_NOTICE_DELAY_S = 2.0
+_MAX_LISTED_FILES = 5
 
 
-async def with_files(
+async def attach_files(
     options: GlobalOptions,
     client: AsyncClient,
     earlier: DependencyResolver,
@@ -64,25 +64,25 @@ async def with_files(
         UsageError: a file does not exist, or the task runs a local program that is not among its input files.
         InvalidRequest: the task cannot run in the directory that the user has chosen.
     """
-    _refuse_mistakes(submission, task_options)
+    _check_file_options(submission, task_options)
     local, returned = await _split_inputs(earlier, task_options.inputs or ())
     submission = replace(submission, inputs=tuple(returned))
     names = input_names(local, submission.array)
     sent = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
-    submission = replace(UserDefaults(options, client).add_to(replace(submission, files=sent)), files={})
+    submission = replace(UserDefaults(options, client).apply(replace(submission, files=sent)), files={})
     if submission.kind == "shell":
         directory = client._surroundings.directory_of(replace(submission, files=sent))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
-        _note_overwriting(options, submission, directory)
+        _warn_shared_redirect(options, submission, directory)
         if not directory and task_options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in returned]
             _check_program(options, submission.args, [*names, *patterns])
-    _name_unsent(options, names)
-    if not task_options.stores_files:
+    _warn_special_files(options, names)
+    if not task_options.upload_files:
         return submission
     files = {}
     if task_options.stdin is not None:
-        with _standard_input(options, task_options.stdin) as stdin:
+        with _spool_stdin(options, task_options.stdin) as stdin:
             if isinstance(stdin, Path):
                 files[STDIN] = (await client.blob_put_file(stdin)).digest
                 await client.blob_keep(files[STDIN])
@@ -95,13 +95,13 @@ async def with_files(
     return replace(submission, files=files)
 
 
-def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
+def _check_file_options(submission: Submission, options: TaskOptions) -> None:
     if options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
             f"{submission.kind} is a file, not a kind of task; --in takes one file, or a pattern in quotes",
             "--in '*.csv', with quotes",
         )
-    for pattern in chain.from_iterable(_filled(text, submission) for text in submission.outputs):
+    for pattern in chain.from_iterable(_expand_template(text, submission) for text in submission.outputs):
         check_pattern(pattern)
     if options.stdin and options.stdin != "-":
         Path(options.stdin).stat()  # raises if it is missing
@@ -112,7 +112,7 @@ def _refuse_mistakes(submission: Submission, options: TaskOptions) -> None:
     ):
         refuse_escape(option, path, submission.array)
     if options.into:
-        _check_writable("--into", _filled(options.into, submission))
+        _check_writable("--into", _expand_template(options.into, submission))
     if options.project is not None and submission.kind != "shell":
         raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
 
@@ -128,7 +128,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
     for option, name in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
         if not name or name == os.devnull:
             continue
-        for position, given in enumerate(_filled(name, submission)):
+        for position, given in enumerate(_expand_template(name, submission)):
             path = os.path.join(directory, given)
             if given in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
                 raise UsageError(f"{option} {printable(given)} is not a file", f"{option} 'logs/{{}}.log'")
@@ -145,7 +145,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
             _check_writable(option, map(os.path.dirname, writers))
 
 
-def _note_overwriting(options: GlobalOptions, submission: Submission, directory: str) -> None:
+def _warn_shared_redirect(options: GlobalOptions, submission: Submission, directory: str) -> None:
     """Print a note if a ``>`` with a placeholder gives several tasks the same file. See `_check_log_files`."""
     shell = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
     if shell is None or submission.array is None:
@@ -156,7 +156,7 @@ def _note_overwriting(options: GlobalOptions, submission: Submission, directory:
         target = os.path.expandvars(re.sub(r"""['"\\]""", "", word))
         if "$" in target or not used_in([target], submission.array.names):
             continue
-        for position, given in enumerate(_filled(target, submission)):
+        for position, given in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, given))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
                 text = f"several tasks write {printable(given)} with >, and overwrite each other"
@@ -164,7 +164,7 @@ def _note_overwriting(options: GlobalOptions, submission: Submission, directory:
                 return
 
 
-def _filled(text: str, submission: Submission) -> list[str]:
+def _expand_template(text: str, submission: Submission) -> list[str]:
     """Return a text with the values of each task. Stop after 100,000 tasks, to keep the checks quick."""
     if (array := submission.array) is None:
         return [text]
@@ -174,7 +174,7 @@ def _filled(text: str, submission: Submission) -> list[str]:
 
 def _check_writable(option: str, directories: Iterable[str]) -> None:
     """Raise UsageError unless files can be created in each directory, or in its nearest parent that exists."""
-    for directory in dict.fromkeys(map(_nearest_existing, directories)):
+    for directory in dict.fromkeys(map(_find_existing_ancestor, directories)):
         try:
             tempfile.TemporaryFile(dir=directory).close()
         except OSError as error:
@@ -184,13 +184,13 @@ def _check_writable(option: str, directories: Iterable[str]) -> None:
             ) from None
 
 
-def _nearest_existing(path: str) -> str:
-    return path if os.path.lexists(path) else _nearest_existing(os.path.dirname(path) or os.curdir)
+def _find_existing_ancestor(path: str) -> str:
+    return path if os.path.lexists(path) else _find_existing_ancestor(os.path.dirname(path) or os.curdir)
 
 
 def _is_local(text: str) -> bool:
     """Return whether a value of ``--in`` names local files. A file takes precedence over a task with the same name."""
-    return bool(os.path.lexists(text) or _PATH.fullmatch(text) or glob.glob(text))
+    return bool(os.path.lexists(text) or _PATH_LIKE.fullmatch(text) or glob.glob(text))
 
 
 async def _split_inputs(earlier: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
@@ -202,7 +202,7 @@ async def _split_inputs(earlier: DependencyResolver, inputs: Iterable[str]) -> t
             local.append(text)
             continue
         try:
-            returned += await earlier.files(text)
+            returned += await earlier.resolve_inputs(text)
         except UnknownName:
             if ":" in text and "{" not in text:
                 raise
@@ -211,7 +211,7 @@ async def _split_inputs(earlier: DependencyResolver, inputs: Iterable[str]) -> t
 
 
 @contextmanager
-def _standard_input(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
+def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     """Yield the standard input of a task: as bytes, or as a file if it is larger than `INLINE_BYTES`.
 
     Args:
@@ -224,7 +224,7 @@ def _standard_input(options: GlobalOptions, name: str) -> Iterator[bytes | Path]
     what = "standard input" if name == "-" else printable(name)
     # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
     text = f"waiting for the end of {what}; if the program needs none: </dev/null"
-    notice = Timer(_READING_S, output.say, (options, text))
+    notice = Timer(_STDIN_NOTICE_DELAY_S, output.say, (options, text))
     with ExitStack() as cleanup:
         try:
             notice.start()
@@ -235,13 +235,13 @@ def _standard_input(options: GlobalOptions, name: str) -> Iterator[bytes | Path]
                 if len(payload) > INLINE_BYTES:
                     copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
                     is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
-                    _copy(chain([payload], source), copy, what, is_device=is_device)
+                    _copy_stream(chain([payload], source), copy, what, is_device=is_device)
         finally:
             notice.cancel()
         yield payload if copy is None else Path(copy.name)
 
 
-def _copy(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: bool) -> None:
+def _copy_stream(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: bool) -> None:
     """Copy a stream. One without an end, such as ``/dev/zero`` or the output of ``yes``, must not fill the disk.
 
     Raises:
@@ -259,14 +259,17 @@ def _copy(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: b
     target.flush()
 
 
-def _name_unsent(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
+def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
     """Name the pipes, sockets, devices and broken links in the input directories, because they cannot be sent."""
     for path in inputs.values():
         unsent = list_special_files(path) if path.is_dir() else {}
-        for name, what in islice(unsent.items(), _SHOWN):
+        for name, what in islice(unsent.items(), _MAX_LISTED_FILES):
             output.say(options, f"note: {printable(str(path / name))} is not sent, because it is {what}")
-        if len(unsent) > _SHOWN:
-            output.say(options, f"note: {len(unsent) - _SHOWN} more of these are in {printable(str(path))}")
+        if len(unsent) > _MAX_LISTED_FILES:
+            output.say(
+                options,
+                f"note: {len(unsent) - _MAX_LISTED_FILES} more of these are in {printable(str(path))}",
+            )
 
 
 def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:

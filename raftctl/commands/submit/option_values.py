@@ -12,13 +12,13 @@ from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state.resources import new_needs
 
-_INDEXES = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
+_INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
 _MAX_INDEXES = 1_000_000
 """How many array indexes raftctl accepts, to limit its own memory. The limit of the cluster is lower."""
-_BACKOFF = r"exp:([^.]+)\.\.(.+)"
+_BACKOFF_PATTERN = r"exp:([^.]+)\.\.(.+)"
 
 
-def pair(option: str, text: str) -> tuple[str, str]:
+def parse_pair(option: str, text: str) -> tuple[str, str]:
     """Read ``K=V``."""
     key, equals, value = text.partition("=")
     if not equals or not key:
@@ -26,12 +26,12 @@ def pair(option: str, text: str) -> tuple[str, str]:
     return key, value
 
 
-def content(path: str, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
+def read_input(path: str, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
     """Return the contents of a file, or of standard input for ``-``."""
     return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s, max_bytes=max_bytes)
 
 
-def array_range(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:
+def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:
     """Read the indexes of an array: ``0-63``, ``4,8,15`` or ``1-9:2``. With ``%4`` after it, 4 tasks run at a time.
 
     Args:
@@ -43,7 +43,7 @@ def array_range(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
                 raise UsageError(f"{option} is only for arrays", f"--array 0-63 {option} {value}")
         return None
     listed, percent, limit = text.partition("%")
-    ranges = [_indexes(text, part) for part in listed.split(",")]
+    ranges = [_parse_indexes(text, part) for part in listed.split(",")]
     if percent and not (limit.isdecimal() and 0 < int(limit) <= _MAX_INDEXES):
         raise UsageError(f"--array {text}: a number of tasks must follow the %", "--array 0-99%4")
     if percent and at_once:
@@ -62,9 +62,9 @@ def array_range(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
     )
 
 
-def _indexes(text: str, part: str) -> range:
+def _parse_indexes(text: str, part: str) -> range:
     """Return the indexes that one part of the list names: ``7``, ``0-63`` or ``1-9:2``."""
-    match = re.fullmatch(_INDEXES, part)
+    match = re.fullmatch(_INDEXES_PATTERN, part)
     found = (
         range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
     )
@@ -73,11 +73,11 @@ def _indexes(text: str, part: str) -> range:
     return found
 
 
-def backoff(text: str | None) -> Backoff | None:
+def parse_backoff(text: str | None) -> Backoff | None:
     """Read ``exp:1s..60s``: the first and the longest pause between retries. None means the cluster's default."""
     if text is None:
         return None
-    match = re.fullmatch(_BACKOFF, text)
+    match = re.fullmatch(_BACKOFF_PATTERN, text)
     if match is None:
         raise UsageError(f"--backoff {text} is not of the form exp:FIRST..LONGEST", "--backoff exp:1s..60s")
     first_ms, max_ms = parse_duration_ms(match[1]), parse_duration_ms(match[2])
@@ -89,17 +89,17 @@ def backoff(text: str | None) -> Backoff | None:
     return Backoff(first_ms, max_ms)
 
 
-def duration_ms(text: str) -> int:
+def parse_optional_ms(text: str) -> int:
     """Read ``5m``. An empty text is 0, which means no limit or no delay."""
     return parse_duration_ms(text) if text else 0
 
 
-def grace_ms(text: str) -> int:
+def parse_grace_ms(text: str) -> int:
     """Read ``2m``. An empty text is 0, which means the grace of the node. So ``0s`` becomes the shortest time."""
     return max(1, parse_duration_ms(text)) if text else 0
 
 
-def limits(texts: Iterable[str]) -> dict[str, int]:
+def parse_limits(texts: Iterable[str]) -> dict[str, int]:
     """Read limits such as ``db=2``."""
     found: dict[str, int] = {}
     for text in texts:

@@ -35,26 +35,26 @@ from raftctl.client.models import (
 from raftctl.client.placeholders import fill, from_utf8, used_in
 from raftctl.client.program.runtime_env import surroundings_digest
 from raftctl.client.reads import selectors
-from raftctl.commands.submit.send import RESUME_ID, for_waiting, print_ids, send
-from raftctl.commands.submit.shell_values import words_like
-from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.submit.send import RESUME_ID_PREFIX, prepare_for_wait, print_ids, send
+from raftctl.commands.submit.shell_values import build_comparable_argv
+from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import (
-    note_problems,
-    say_continues,
-    submitted_text,
-    timed_out,
+    format_submitted,
+    report_detached,
+    timeout_error,
     warn_accepted,
+    warn_unschedulable,
 )
-from raftctl.commands.waiting.task_output import print_when_ended, refuse_incomplete
+from raftctl.commands.waiting.task_output import print_as_completed, raise_if_incomplete
 from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
 from raftctl.errors import CliError
 from raftd.errors import BlobNotFound, RequestIdConflict
 
-_USABLE = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
+_REUSABLE_STATES = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """The states of tasks that need not be submitted again, the best first."""
 
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 
 Partners = Mapping[int | None, str]
 
@@ -104,7 +104,7 @@ class Comparison:
         )
         found: list[Task] = []
         self.indexes: dict[str, int | None] = {}
-        for task in (task for state in _USABLE for task in earlier if task.state is state):
+        for task in (task for state in _REUSABLE_STATES for task in earlier if task.state is state):
             indexes = wanted.get(self._key(task.array_index, task.values), [])
             for index in indexes:  # a value can be there several times
                 if not (difference := self._compare(task, index)):
@@ -113,7 +113,7 @@ class Comparison:
                     indexes.remove(index)
                     break
                 self._difference = f"{task.task_id} {difference}"
-        if earlier and not any(task.state in _USABLE for task in earlier):
+        if earlier and not any(task.state in _REUSABLE_STATES for task in earlier):
             self._difference = "all tasks with this name have failed or were cancelled"
         self.done = [task for task in found if task.state.terminal]
         self.awaited = [task for task in found if not task.state.terminal]
@@ -140,14 +140,17 @@ class Comparison:
         def filled(texts: Iterable[str]) -> tuple[str, ...]:
             return tuple(fill(text, index, values) for text in texts)
 
-        args = words_like(self._line, new.array, task.args) if self._line else new.args
+        args = build_comparable_argv(self._line, new.array, task.args) if self._line else new.args
         if (task.kind, task.args) != (new.kind, filled(args)):
             return f"has another command line: {shlex.join(task.args)}"
         sources = [
             self._partners.get(source, {}).get(index, source) + colon + pattern
             for source, colon, pattern in (text.partition(":") for text in filled(new.inputs))
         ]
-        had, has = _inputs(task.files, task.inputs), _inputs(files_for(new.files.items(), index), sources)
+        had, has = (
+            _input_signature(task.files, task.inputs),
+            _input_signature(files_for(new.files.items(), index), sources),
+        )
         if changed := had ^ has:
             return f"has other --in files: {min(changed)[0]} differs"
         if lacking := set(filled(new.outputs)) - {
@@ -157,7 +160,7 @@ class Comparison:
         if (task.stdout, task.stderr) != filled((new.stdout, new.stderr)):
             return "has another --stdout or --stderr"
         if task.surroundings_digest != self._digest:
-            is_here = _directory(task.surroundings_digest) == _directory(self._digest)
+            is_here = _digest_directory(task.surroundings_digest) == _digest_directory(self._digest)
             return "has another --env" if is_here else "has another directory"
         return self._lost.get(task.task_id, "")
 
@@ -168,11 +171,11 @@ class Comparison:
         return f"{len(self.done)} done, {awaited}{len(self.missing)} to run{why}"
 
 
-def _directory(digest: str) -> str:
+def _digest_directory(digest: str) -> str:
     return digest.partition(":")[0]
 
 
-def _inputs(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
+def _input_signature(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
     return {*input_files(files).items(), *((name, "") for name in of_tasks)}
 
 
@@ -186,7 +189,7 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
     earlier = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
     for at in range(len(earlier)):
         while (attempt := earlier[at].last_attempt) and attempt.stopping:  # it may be cancelled, or run again
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             earlier[at] = await client.task(earlier[at].task_id)
     known = {task.task_id for task in earlier}
     for job_id in dict.fromkeys(task.job_id for task in earlier if task.job_id and not task.state.terminal):
@@ -194,7 +197,7 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
         if (
             job.kind
             and job.task_ids[-1] not in known
-            and job.total - job.ended > await _count_open(client, job_id)
+            and job.total - job.ended > await _count_unfinished(client, job_id)
         ):
             raise CliError(
                 f"{job_id} is so large that some of its tasks cannot be compared yet",
@@ -203,19 +206,21 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
     jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
     partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
     directory = client._surroundings.directory_of(submission)
-    lost = dict.fromkeys(await _with_lost_results(client, earlier), "has a lost result or file")
-    lost |= _with_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
+    lost = dict.fromkeys(await _find_lost_results(client, earlier), "has a lost result or file")
+    lost |= _find_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
     return Comparison(submission, line, earlier, partners, lost, surroundings_digest(submission, directory))
 
 
-def _with_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
+def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
     """Return the succeeded tasks whose ``--stdout`` file is missing, or belongs to a later task, as in `Comparison`."""
     lost = {}
     writers: dict[Path, str] = {}
     for task in reversed(tasks):
         if task.stdout in ("", os.devnull) or (task.state.terminal and not task.attempts):
             continue
-        writer = writers.setdefault(Path(_directory(task.surroundings_digest), task.stdout), task.task_id)
+        writer = writers.setdefault(
+            Path(_digest_directory(task.surroundings_digest), task.stdout), task.task_id
+        )
         if task.state is not TaskState.SUCCEEDED:
             continue
         path = Path(directory, from_utf8(task.stdout))
@@ -226,7 +231,7 @@ def _with_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
     return lost
 
 
-async def _with_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
+async def _find_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
     """Return the ids of the tasks that have a lost result or output file."""
     returned = [
         (task.task_id, blob.digest)
@@ -243,7 +248,7 @@ async def _with_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[
     return lost
 
 
-async def _count_open(client: AsyncClient, job_id: str) -> int:
+async def _count_unfinished(client: AsyncClient, job_id: str) -> int:
     """Return how many unfinished tasks of a job have records."""
     return len([1 async for _ in client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING])])
 
@@ -270,7 +275,8 @@ async def _submit_missing(
     while found.missing:
         newest = [task.task_id for task in found.earlier[-1:]]
         request_id = (
-            RESUME_ID + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
+            RESUME_ID_PREFIX
+            + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
         )
         array = submission.array and replace(
             submission.array.only(index or 0 for index in found.missing), reused=tuple(found.reused)
@@ -278,7 +284,7 @@ async def _submit_missing(
         accepted: Accepted | None = None
         try:
             missing = replace(submission, array=array, request_id=request_id)
-            [accepted] = await send(options, client, missing, prints_ids=False)
+            [accepted] = await send(options, client, missing, show_ids=False)
         except RequestIdConflict:
             pass  # another command was faster, and its tasks may not be all that this one needs
         if accepted is not None and not accepted.duplicate:
@@ -297,7 +303,7 @@ async def resume(
     client: AsyncClient,
     submission: Submission,
     line: str,
-    downloads: Downloads | None,
+    downloads: Downloader | None,
 ) -> None:
     """Submit the missing tasks, wait for all, and fetch their files. Without `downloads`, only submit them.
 
@@ -305,11 +311,11 @@ async def resume(
         typer.Exit: a task has not succeeded.
     """
     if downloads is not None:
-        submission = for_waiting(client, submission, follow=False)
+        submission = prepare_for_wait(client, submission, follow=False)
     found, accepted = await _submit_missing(options, client, submission, line)
     output.say(options, found.summary())
     if accepted is None:
-        await _point_to_earlier(options, client, submission.name, found)
+        await _update_last(options, client, submission.name, found)
     elif len(found.reused) < len(found.done) + len(found.awaited):
         output.say(
             options,
@@ -322,14 +328,14 @@ async def resume(
         else:
             print_ids(options, [accepted], as_list=False)
             warn_accepted(options, [accepted])
-        await note_problems(options, client, submitted)
+        await warn_unschedulable(options, client, submitted)
         return
     downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.done}
     task_ids = [task.task_id for task in found.awaited]
     async with task_group() as group:
         jobs = None
         if accepted is not None:
-            output.say(options, submitted_text(accepted))
+            output.say(options, format_submitted(accepted))
             if accepted.job_id:
                 cancel = not accepted.duplicate  # otherwise, another command waits for the job
                 waiting = wait_for(
@@ -349,13 +355,11 @@ async def resume(
             await downloads.fetch(task)
     downloads.finish()
     tasks, incomplete = others.result()
-    refuse_incomplete(incomplete)
+    raise_if_incomplete(incomplete)
     exit_if_failed([*tasks, *(jobs.result() if jobs else ())])
 
 
-async def _point_to_earlier(
-    options: GlobalOptions, client: AsyncClient, name: str, found: Comparison
-) -> None:
+async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, found: Comparison) -> None:
     """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
     originals = [task for task in found.earlier if task.job_id or task.array_index is None]
     newest = (originals or found.earlier)[-1]
@@ -364,7 +368,12 @@ async def _point_to_earlier(
     latest = selectors.id_of(await selectors.newest(client, name, newest.owner) or newest)
     meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
     work = {
-        task.task_id: (task.state, task.args, task.surroundings_digest, _inputs(task.files, task.inputs))
+        task.task_id: (
+            task.state,
+            task.args,
+            task.surroundings_digest,
+            _input_signature(task.files, task.inputs),
+        )
         for task in found.earlier
     }
     if [*map(work.get, meant)] != [*map(work.get, wanted)]:
@@ -377,16 +386,18 @@ async def _point_to_earlier(
 
 
 async def _follow(
-    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloads: Downloads
+    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloads: Downloader
 ) -> tuple[list[Task], list[str]]:
-    """Follow tasks that go on after Ctrl-C. Return the same as `print_when_ended`."""
+    """Follow tasks that go on after Ctrl-C. Return the same as `print_as_completed`."""
     try:
         async with asyncio.timeout(options.given_timeout_s):
-            return await print_when_ended(options, client, task_ids, "", downloads) if task_ids else ([], [])
+            return (
+                await print_as_completed(options, client, task_ids, "", downloads) if task_ids else ([], [])
+            )
     except TimeoutError:
-        raise timed_out(
+        raise timeout_error(
             task_ids[0], options.given_timeout_s, others=len(task_ids) - 1, follows=False
         ) from None
     except asyncio.CancelledError:
-        say_continues(options, task_ids)
+        report_detached(options, task_ids)
         raise

@@ -20,14 +20,14 @@ from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
-from raftctl.commands.submit.common_mistakes import note_not_waiting, note_terminal, note_values
+from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
 from raftctl.commands.submit.resume import compare, resume
 from raftctl.commands.submit.run_program import AttachedProgram
-from raftctl.commands.submit.send import submit_and_return, submit_and_wait
-from raftctl.commands.submit.shell_values import quoted_line, shell_words
-from raftctl.commands.submit.submission import new_submission
+from raftctl.commands.submit.send import submit_and_wait, submit_detached
+from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
+from raftctl.commands.submit.submission import build_submission
 from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_option, with_task_options
-from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
 from raftd.scheduler.state.file_names import SHELL_VARIABLE, from_utf8
@@ -134,14 +134,14 @@ async def run(
     # A terminal counts as empty input.
     takes_stdin = (
         task_options.stdin is None
-        and "-" not in task_options.tables
+        and "-" not in task_options.value_files
         and not dry_run
         and not sys.stdin.isatty()
     )
     stdin = "-" if takes_stdin else task_options.stdin
-    task_options = replace(task_options, stdin=stdin, into=into, stores_files=resumes or not dry_run)
-    submission = await _program_submission(options, client, task_options, program, args or [])
-    downloads = Downloads(options, client, into, submission)
+    task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
+    submission = await _build_program_submission(options, client, task_options, program, args or [])
+    downloads = Downloader(options, client, into, submission)
     line = program if has_several_words(program) else ""
     if resumes and dry_run:
         found = await compare(client, submission, line)
@@ -162,17 +162,17 @@ async def _run(
     options: GlobalOptions,
     client: AsyncClient,
     submission: Submission,
-    downloads: Downloads | None,
+    downloads: Downloader | None,
     task_options: TaskOptions,
     *,
     takes_stdin: bool,
 ) -> None:
     """Submit a program, wait for it, and fetch its files. Without `downloads`, only submit it."""
     if task_options.stdin is None and submission.array is None:
-        note_terminal(options, submission.args)
+        warn_interactive(options, submission.args)
     if downloads is None:
-        [ident] = await submit_and_return(options, client, submission)
-        note_not_waiting(options, submission, ident)
+        [ident] = await submit_detached(options, client, submission)
+        warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
             # Otherwise, a loop with `while read` would end after its first task without any sign.
             say(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
@@ -181,7 +181,7 @@ async def _run(
     elif submission.array is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, downloads=downloads)
     else:
-        note_values(options, submission.args)
+        warn_literal_placeholder(options, submission.args)
         raise typer.Exit(await AttachedProgram(options, client).run(submission, downloads))
 
 
@@ -193,19 +193,21 @@ def _print_commands(
     for index in indexes:
         values = submission.array.values_at(index or 0) if submission.array else ()
         words = (fill(word, index, values) for word in submission.args)
-        lines.append(printable(from_utf8(quoted_line(line, index, values) if line else shlex.join(words))))
+        lines.append(
+            printable(from_utf8(format_shell_line(line, index, values) if line else shlex.join(words)))
+        )
     emit(options, lines, lines, lambda: "\n".join(lines))
 
 
-async def _program_submission(
+async def _build_program_submission(
     options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, program: str, args: list[str]
 ) -> Submission:
     """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
     if not has_several_words(program):
-        return await new_submission(options, client, task_options, "shell", [program, *args])
+        return await build_submission(options, client, task_options, "shell", [program, *args])
     if args:
         instead = as_run(options.words) if as_program([program]) else "put the whole command line in quotes"
         raise UsageError(f"there is no program {program!r}", instead)
-    submission = await new_submission(options, client, task_options, "shell", ["sh", "-c", program])
+    submission = await build_submission(options, client, task_options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
-    return replace(submission, args=shell_words(program, submission.array), env=env)
+    return replace(submission, args=build_shell_argv(program, submission.array), env=env)

@@ -16,19 +16,19 @@ from raftctl.cli.runner import alongside, caught_signals, stop_when_stdout_close
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
-from raftctl.commands.submit.send import for_waiting, send
-from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.follow import TaskWatch, follow_task, transcript_of, watching
-from raftctl.commands.waiting.messages import after_submission, submitted_text, timed_out
+from raftctl.commands.submit.send import prepare_for_wait, send
+from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
+from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
 from raftd.errors import ExitCode, RaftdError
 
-_ACCEPT_S = 1.0
+_SUBMIT_GRACE_S = 1.0
 """After Ctrl-C, wait this long for the answer to the submission. Then the task is known, and can be cancelled."""
 
-_CANCEL_S = 2.0
+_CANCEL_TIMEOUT_S = 2.0
 """How long to wait for the answer to a cancellation if stdout has been closed."""
 
-_FIRST_SPECIAL_STATUS = 126
+_FIRST_RESERVED_STATUS = 126
 """From this exit status on, a program could not be started, or a signal has ended it. Shells print a message then."""
 
 
@@ -42,18 +42,20 @@ class AttachedProgram:
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._options = options
         self._client = client
-        self._interrupts = 0
-        self._ended: Task | None = None
+        self._interrupt_count = 0
+        self._finished_task: Task | None = None
 
-    async def run(self, submission: Submission, downloads: Downloads) -> int:
+    async def run(self, submission: Submission, downloads: Downloader) -> int:
         """Run the program, print its output, and fetch its files. Return the exit status for this command.
 
         Raises:
             CliError: the output cannot be printed completely, or a file cannot be written.
         """
         status = await self._run(submission)
-        if self._ended is not None:  # signals have their usual effect again, so Ctrl-C ends a long download
-            await downloads.fetch(self._ended)
+        if (
+            self._finished_task is not None
+        ):  # signals have their usual effect again, so Ctrl-C ends a long download
+            await downloads.fetch(self._finished_task)
             downloads.finish()
         return status
 
@@ -61,31 +63,31 @@ class AttachedProgram:
         is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
         timeout_s = self._options.given_timeout_s
         with caught_signals() as signals:
-            task_id = await self._submit(for_waiting(self._client, submission, follow=True), signals)
+            task_id = await self._submit(prepare_for_wait(self._client, submission, follow=True), signals)
             try:
                 async with asyncio.timeout(timeout_s):
                     return await self._follow(task_id, signals)
             except TimeoutError:
-                raise timed_out(task_id, timeout_s) from None
+                raise timeout_error(task_id, timeout_s) from None
             except OSError as error:
                 if error.errno not in (errno.EPIPE, errno.EIO):
-                    raise after_submission(error, task_id) from error
+                    raise post_submit_error(error, task_id) from error
                 if is_terminal:
-                    return self._leave(task_id, signal.SIGHUP)
+                    return self._detach(task_id, signal.SIGHUP)
                 with contextlib.suppress(RaftdError, TimeoutError):
-                    await asyncio.wait_for(self._client.cancel(task_id), _CANCEL_S)
+                    await asyncio.wait_for(self._client.cancel(task_id), _CANCEL_TIMEOUT_S)
                 return 128 + signal.SIGPIPE
             except RaftdError as error:
-                raise after_submission(error, task_id) from error
+                raise post_submit_error(error, task_id) from error
 
     async def _submit(self, submission: Submission, signals: asyncio.Queue[int]) -> str:
-        """Submit the task and return its id. After a signal, wait a little, so that `_react` can cancel the task."""
-        submitting = asyncio.create_task(send(self._options, self._client, submission, prints_ids=False))
+        """Submit the task and return its id. After a signal, wait a little, so that `_handle_signals` can cancel the task."""
+        submitting = asyncio.create_task(send(self._options, self._client, submission, show_ids=False))
         arriving = asyncio.create_task(signals.get())
         try:
             await asyncio.wait({submitting, arriving}, return_when=asyncio.FIRST_COMPLETED)
             if arriving.done():
-                await asyncio.wait({submitting}, timeout=_ACCEPT_S)
+                await asyncio.wait({submitting}, timeout=_SUBMIT_GRACE_S)
                 signals.put_nowait(arriving.result())
             if not submitting.done():
                 raise typer.Exit(128 + arriving.result())
@@ -95,38 +97,38 @@ class AttachedProgram:
             await asyncio.gather(arriving, submitting, return_exceptions=True)
         [accepted] = submitting.result()
         if self._options.verbose:
-            output.say(self._options, submitted_text(accepted))
+            output.say(self._options, format_submitted(accepted))
         return accepted.task_id
 
     async def _follow(self, task_id: str, signals: asyncio.Queue[int]) -> int:
         """Print the output until the program has ended, and handle signals. Return the exit status."""
         options, client = self._options, self._client
-        with transcript_of(options, task_id) as transcript:
+        with open_transcript(options, task_id) as transcript:
             async with (
-                watching(options, client, task_id) as watch,
+                watch_task(options, client, task_id) as watch,
                 stop_when_stdout_closes(),
-                alongside(self._react(watch, signals)),
+                alongside(self._handle_signals(watch, signals)),
             ):
-                self._ended = task = await follow_task(options, client, watch, transcript=transcript)
-            status, is_special = exit_status(task, was_interrupted=self._interrupts > 0)
+                self._finished_task = task = await follow_task(options, client, watch, transcript=transcript)
+            status, is_special = exit_status(task, was_interrupted=self._interrupt_count > 0)
             if status != ExitCode.INTERRUPTED:
-                transcript.check_end(task)
+                transcript.check_complete(task)
         if is_special:
             output.print_error(views.tasks.format_outcome(task), title="error:")
         return status
 
-    async def _react(self, watch: TaskWatch, signals: asyncio.Queue[int]) -> None:
+    async def _handle_signals(self, watch: TaskWatch, signals: asyncio.Queue[int]) -> None:
         """Handle signals until this is cancelled. Raise ``typer.Exit`` if the command must end at once."""
         # The requests run in tasks of their own: if the cluster does not answer, the next Ctrl-C must work.
         async with task_group() as requests:
             while True:
                 number = await signals.get()
-                self._interrupts += number == signal.SIGINT
-                if number != signal.SIGINT or self._interrupts > 2:
-                    raise typer.Exit(self._leave(watch.task.task_id, number))
-                requests.create_task(self._end(watch, interrupt=self._interrupts == 1))
+                self._interrupt_count += number == signal.SIGINT
+                if number != signal.SIGINT or self._interrupt_count > 2:
+                    raise typer.Exit(self._detach(watch.task.task_id, number))
+                requests.create_task(self._stop_task(watch, interrupt=self._interrupt_count == 1))
 
-    async def _end(self, watch: TaskWatch, *, interrupt: bool) -> None:
+    async def _stop_task(self, watch: TaskWatch, *, interrupt: bool) -> None:
         """Interrupt the program, or cancel its task. If this fails, print the reason.
 
         Cancel the task also if its program does not run, and if it would run again after the interrupt, as with
@@ -139,7 +141,7 @@ class AttachedProgram:
             if interrupt:
                 with contextlib.suppress(errors.NotRunning):
                     await self._client.signal(task_id, "INT")
-                    await watch.until_ended(current)
+                    await watch.wait_finished(current)
             if not watch.task.state.terminal:
                 await self._client.cancel(task_id)
                 if watch.task.grace_ms and any(
@@ -152,7 +154,7 @@ class AttachedProgram:
         except RaftdError as error:
             output.say(self._options, f"{task_id} cannot be ended: {error.message}")
 
-    def _leave(self, task_id: str, number: int) -> int:
+    def _detach(self, task_id: str, number: int) -> int:
         """Say how to see what the program does, because this command ends before it. Return the exit status."""
         if number == signal.SIGINT:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
@@ -178,5 +180,5 @@ def exit_status(task: Task, *, was_interrupted: bool) -> tuple[int, bool]:
         return ExitCode.INTERRUPTED, False
     if last is None or status is None:
         return ExitCode.NOT_RUN, True
-    is_plain = last.outcome is AttemptOutcome.FAILED and 0 < status < _FIRST_SPECIAL_STATUS
+    is_plain = last.outcome is AttemptOutcome.FAILED and 0 < status < _FIRST_RESERVED_STATUS
     return status or ExitCode.NOT_RUN, not is_plain

@@ -14,40 +14,45 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import in_batches, is_new
 from raftctl.client.models import Accepted, Graph, Job, Submission
-from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.messages import note_dates, note_problems, submitted_text, warn_accepted
+from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.messages import (
+    format_submitted,
+    report_schedules,
+    warn_accepted,
+    warn_unschedulable,
+)
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
-Work = Submission | Graph | list[Submission]
+Workload = Submission | Graph | list[Submission]
 """What one command submits. A list comes from ``--file``, and the cluster can accept a part of it."""
 
-RESUME_ID = "resume-"
+RESUME_ID_PREFIX = "resume-"
 """The beginning of the request ids that ``--resume`` derives. The user repeats such a command without an id."""
 
 
-async def submit_and_return(
-    options: GlobalOptions, client: AsyncClient, work: Work, request_id: str = ""
+async def submit_detached(
+    options: GlobalOptions, client: AsyncClient, work: Workload, request_id: str = ""
 ) -> list[str]:
     """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
     accepted = await send(options, client, work, request_id)
-    submitted = _first_tasks(work, accepted)
+    submitted = _pair_with_task_ids(work, accepted)
     warn_accepted(options, accepted)
-    note_dates(options, submitted)
-    await note_problems(options, client, submitted)
-    return _ids(accepted)
+    report_schedules(options, submitted)
+    await warn_unschedulable(options, client, submitted)
+    return _accepted_ids(accepted)
 
 
 async def submit_and_wait(
     options: GlobalOptions,
     client: AsyncClient,
-    work: Work,
+    work: Workload,
     request_id: str = "",
     *,
     follow: bool = False,
     cancel: bool = False,
-    downloads: Downloads | None = None,
+    downloads: Downloader | None = None,
 ) -> None:
     """Submit work, and wait until it has ended. Raise ``typer.Exit`` if a task fails.
 
@@ -56,18 +61,18 @@ async def submit_and_wait(
         follow, cancel, downloads: see `wait_for`.
     """
     if isinstance(work, list):
-        _refuse_schedules(*work)
+        _reject_schedules(*work)
     elif isinstance(work, Submission):
-        work = for_waiting(client, work, follow=follow)
+        work = prepare_for_wait(client, work, follow=follow)
     # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
-    accepted = await send(options, client, work, request_id, prints_ids=not (follow or options.machine))
+    accepted = await send(options, client, work, request_id, show_ids=not (follow or options.machine))
     if follow:
-        output.say(options, submitted_text(accepted[0]))
+        output.say(options, format_submitted(accepted[0]))
     else:  # a command that follows the job fetches each result before it is evicted
         warn_accepted(options, accepted)
-    ids, ended = _ids(accepted), []
+    ids, ended = _accepted_ids(accepted), []
     try:
-        submitted = _first_tasks(work, accepted)
+        submitted = _pair_with_task_ids(work, accepted)
         ended = await wait_for(
             options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloads=downloads
         )
@@ -86,17 +91,17 @@ async def submit_and_wait(
     exit_if_failed(ended)
 
 
-def for_waiting(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
+def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
     """Return the submission for a command that waits for it, and with `follow` prints its output.
 
     If this command is part of a task, the new task gets a higher priority, so that few tasks wait at a time.
     """
-    _refuse_schedules(submission)
+    _reject_schedules(submission)
     priority = submission.priority + client._calls.notice.priority
     return replace(submission, priority=priority, complete_output=follow and submission.array is None)
 
 
-def _refuse_schedules(*awaited: Submission) -> None:
+def _reject_schedules(*awaited: Submission) -> None:
     if any(one.cron for one in awaited):
         raise UsageError(
             "--cron makes a schedule, which does not end, so this command cannot wait for it",
@@ -105,13 +110,18 @@ def _refuse_schedules(*awaited: Submission) -> None:
 
 
 async def send(
-    options: GlobalOptions, client: AsyncClient, work: Work, request_id: str = "", *, prints_ids: bool = True
+    options: GlobalOptions,
+    client: AsyncClient,
+    work: Workload,
+    request_id: str = "",
+    *,
+    show_ids: bool = True,
 ) -> list[Accepted]:
     """Submit work, print its ids, and return the answer to each submission.
 
     Args:
         request_id: for a list, the ``--request-id`` with which the user can repeat the command.
-        prints_ids: if False, print them only if a part of a list was accepted, so that it is not submitted again.
+        show_ids: if False, print them only if a part of a list was accepted, so that it is not submitted again.
 
     Raises:
         RaftdError: something was refused, or an answer was lost. Then the error says how to repeat the command.
@@ -119,7 +129,9 @@ async def send(
     submissions = work if isinstance(work, list) else [work]
     request_id = request_id or submissions[0].request_id
     again = (
-        "run it again" if request_id.startswith(RESUME_ID) else f"run it again with --request-id {request_id}"
+        "run it again"
+        if request_id.startswith(RESUME_ID_PREFIX)
+        else f"run it again with --request-id {request_id}"
     )
     replies: list[Accepted | Exception] = []
 
@@ -144,16 +156,16 @@ async def send(
         ) from error
     finally:  # before anything else is awaited: otherwise Ctrl-C could end the command without the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
-        if isinstance(work, list) and (prints_ids or len(accepted) < len(work)):
+        if isinstance(work, list) and (show_ids or len(accepted) < len(work)):
             print_ids(options, accepted, as_list=True)
-        elif accepted and prints_ids:
+        elif accepted and show_ids:
             print_ids(options, accepted, as_list=False)
     if refused := [reply for reply in replies if isinstance(reply, Exception)]:
-        raise _refusal(options, work, refused)
+        raise _rejection_error(options, work, refused)
     return accepted
 
 
-def _refusal(options: GlobalOptions, work: Work, refused: list[Exception]) -> Exception:
+def _rejection_error(options: GlobalOptions, work: Workload, refused: list[Exception]) -> Exception:
     first = refused[0]
     if isinstance(work, list):
         message = f"{len(refused)} of {len(work)} submissions were refused; the first: {first}"
@@ -166,14 +178,14 @@ def _refusal(options: GlobalOptions, work: Work, refused: list[Exception]) -> Ex
 def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool) -> None:
     """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
     ids, values = (
-        _ids(accepted),
+        _accepted_ids(accepted),
         [views.data.dump_accepted(one) for one in accepted] if options.machine else [None],
     )
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows
         # the id, but for the user this is a new task.
         is_known = accepted[0].duplicate and not is_new(accepted[0].request_id)
-        text = submitted_text(accepted[0]) + (
+        text = format_submitted(accepted[0]) + (
             " (already known; nothing new was submitted)" if is_known else ""
         )
     else:
@@ -182,11 +194,11 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
     output.emit(options, values if as_list else values[0], ids, lambda: text)
 
 
-def _ids(accepted: list[Accepted]) -> list[str]:
+def _accepted_ids(accepted: list[Accepted]) -> list[str]:
     return [one.job_id or one.task_id for one in accepted]
 
 
-def _first_tasks(work: Work, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
+def _pair_with_task_ids(work: Workload, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
     """Return each submission with the id of its task. Of an array, the first task stands for all."""
     if isinstance(work, Graph):
         return list(zip([task.submission for task in work.tasks], accepted[0].task_ids, strict=True))

@@ -12,12 +12,12 @@ from raftctl.client.models import ArrayRange, Value
 from raftctl.client.placeholders import MODIFIERS, fill, placeholder_regex, used_in
 from raftctl.errors import UsageError
 
-_REFERENCES = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
+_REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """How a command line refers to a variable. The key is the quote that is open at the placeholder."""
-_LITERALS = {"": "%s", '"': '"%s"', "'": "'%s'"}
+_LITERAL_FORMATS = {"": "%s", '"': '"%s"', "'": "'%s'"}
 """The same for a value that has its own quotes."""
 
-_EVALUATES = re.compile(r"""(?x)
+_EVALUATING_SYNTAX = re.compile(r"""(?x)
       \$?\(\( | \$\[ | \[\[(?=\s)                   # arithmetic, and conditions
     | \$\{(?!\w+\})                                 # ${x:1}, ${!x} and others, but not ${x}
     | \$\#?\w+\[ | \]\+?= | \w=\(                   # the subscripts of arrays
@@ -38,14 +38,14 @@ _EVALUATES = re.compile(r"""(?x)
 Each placeholder must be replaced by ``$?`` first. Quotes do not count, because of ``sh -c 'echo $(($1))' sh {}``.
 """
 
-_RISKY = re.compile(r"[$`\\]|(?<![^<>=])\(")
+_UNSAFE_VALUE = re.compile(r"[$`\\]|(?<![^<>=])\(")
 """Finds the start of a command in a value. Half of it is enough, because the next value can contain the rest.
 
 ``echo`` can turn a backslash and a number into ``$``.
 """
 
 
-def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
+def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     """Return the program and the arguments that run a command line in a shell, for each task of an array.
 
     Values without special characters stay in the command line, so that lists show a shorter command.
@@ -55,11 +55,11 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
             a syntax with other rules for quotes.
     """
     if array is None:
-        return _words(line, {})
-    texts = _texts(line, array)
-    if texts and (syntax := _EVALUATES.search(placeholder_regex(tuple(texts)).sub("$?", line))):
+        return _build_argv(line, {})
+    texts = _collect_values(line, array)
+    if texts and (syntax := _EVALUATING_SYNTAX.search(placeholder_regex(tuple(texts)).sub("$?", line))):
         for placeholder, values in texts.items():
-            if risky := next(filter(_RISKY.search, values), ""):
+            if risky := next(filter(_UNSAFE_VALUE.search, values), ""):
                 raise UsageError(
                     f"the shell could run the value {risky!r} of {placeholder} as code, "
                     f"because the command line contains {syntax[0]!r}",
@@ -67,17 +67,17 @@ def shell_words(line: str, array: ArrayRange | None) -> tuple[str, ...]:
                 )
     variables = {
         placeholder: variable
-        for placeholder, variable in _variables(line, array).items()
+        for placeholder, variable in _assign_variables(line, array).items()
         if _needs_variable(line, placeholder, texts[placeholder])
     }
-    words = _words(line, variables)
+    words = _build_argv(line, variables)
     # The node replaces each placeholder that is left. The name of a column can be chosen to match a reference.
     if left := used_in(words[-1:], array.names).keys() - (texts.keys() - variables.keys()):
         raise UsageError(f"{min(left)} cannot be put into this command line", "give the value another name")
     return words
 
 
-def _texts(line: str, array: ArrayRange) -> dict[str, list[str]]:
+def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
     """Return the values of each placeholder of a command line. One number stands for all indexes."""
     values = {one.name: one.values for one in array.parameters}
     used = used_in([line], array.names)
@@ -96,41 +96,45 @@ def _needs_variable(line: str, placeholder: str, texts: Sequence[str]) -> bool:
     return any(shlex.quote(text) != text or text[0] == "=" or text in ends for text in texts)
 
 
-def words_like(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> tuple[str, ...]:
-    """Return what `shell_words` would return with the same variables as in the arguments of an earlier task.
+def build_comparable_argv(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> tuple[str, ...]:
+    """Return what `build_shell_argv` would return with the same variables as in the arguments of an earlier task.
 
     One new value with a blank changes the arguments of all tasks of an array, but not what they do.
     """
     assigned = {word.partition("=")[0] for word in earlier}
     try:
-        return _words(line, {one: name for one, name in _variables(line, array).items() if name in assigned})
+        return _build_argv(
+            line, {one: name for one, name in _assign_variables(line, array).items() if name in assigned}
+        )
     except UsageError:  # so the earlier task has another command line
-        return _words(line, {})
+        return _build_argv(line, {})
 
 
-def _variables(line: str, array: ArrayRange | None) -> dict[str, str]:
+def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
     """Return the variable for each placeholder of a command line."""
     used = used_in([line], array.names if array is not None else ())
     return {one: f"RAFTCTL_VALUE_{number}" for number, one in enumerate(used, 1)}
 
 
-def _words(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
+def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
     if not variables:
         return "sh", "-c", line
     assignments = [f"{variable}={placeholder}" for placeholder, variable in variables.items()]
-    return "env", *assignments, "sh", "-c", _with_references(line, variables)
+    return "env", *assignments, "sh", "-c", _substitute(line, variables)
 
 
-def quoted_line(line: str, index: int | None, values: Sequence[Value]) -> str:
+def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> str:
     """Return a command line for people, with the values of one task in quotes where they need any."""
     used = used_in([line], tuple(value.name for value in values))
     texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
     if index is None or all(shlex.quote(text) == text for text in texts.values()):
         return fill(line, index, values)
-    return _with_references(line, {one: shlex.quote(text) for one, text in texts.items()}, _LITERALS)
+    return _substitute(line, {one: shlex.quote(text) for one, text in texts.items()}, _LITERAL_FORMATS)
 
 
-def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCES) -> str:
+def _substitute(
+    line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCE_FORMATS
+) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
     placeholders = placeholder_regex(tuple(variables))
     token = re.compile(
@@ -154,9 +158,9 @@ def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str
             text = text[0]
             quotes[-1] = "" if text == "'" else quote
         elif text == "`" or text[1:] in variables or (text in ("<<", "$'") and not quote):
-            raise _other_rules(text, variables)
+            raise _unsupported_syntax_error(text, variables)
         elif text == "case" and not quote and '"' in quotes:  # its patterns end with a single parenthesis
-            raise _other_rules('"$(case', variables)
+            raise _unsupported_syntax_error('"$(case', variables)
         elif text in ("'", '"'):
             quotes[-1] = {"": text, text: ""}.get(quote, quote)
         elif text == "$(" or (text == "(" and not quote):
@@ -167,11 +171,11 @@ def _with_references(line: str, variables: Mapping[str, str], forms: Mapping[str
         if text != "\\\n":
             begins_word = text in (*" \t\n;&|(", "$(")
     if quotes[-1]:  # for example, the quote is in a comment that follows a parenthesis without a blank
-        raise _other_rules(f"an unmatched {quotes[-1]}", variables)
+        raise _unsupported_syntax_error(f"an unmatched {quotes[-1]}", variables)
     return result
 
 
-def _other_rules(syntax: str, placeholders: Iterable[str]) -> UsageError:
+def _unsupported_syntax_error(syntax: str, placeholders: Iterable[str]) -> UsageError:
     first = next(iter(placeholders))
     return UsageError(
         f"values that need quotes cannot be put into a command line that contains {syntax}",

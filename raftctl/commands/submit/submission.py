@@ -6,17 +6,17 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Submission
-from raftctl.commands.submit.arrays import array_for
-from raftctl.commands.submit.common_mistakes import note_gpu_variables, refuse_misunderstood
+from raftctl.commands.submit.arrays import build_array
+from raftctl.commands.submit.common_mistakes import check_common_mistakes, warn_gpu_variables
 from raftctl.commands.submit.dependencies import DependencyResolver
-from raftctl.commands.submit.files import with_files
+from raftctl.commands.submit.files import attach_files
 from raftctl.commands.submit.option_values import (
-    backoff,
     check_resources,
-    duration_ms,
-    grace_ms,
-    limits,
-    pair,
+    parse_backoff,
+    parse_grace_ms,
+    parse_limits,
+    parse_optional_ms,
+    parse_pair,
 )
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
@@ -27,7 +27,7 @@ _MAX_TASKS = (
 )
 
 
-async def new_submission(
+async def build_submission(
     options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, kind: str, args: Sequence[str]
 ) -> Submission:
     """Make the submission of a task or an array, and store its input files in the cluster.
@@ -35,33 +35,33 @@ async def new_submission(
     Raises:
         UsageError: an option has a wrong value.
     """
-    refuse_misunderstood(options, kind, args)
-    _check_numbers(task_options)
+    check_common_mistakes(options, kind, args)
+    _check_ranges(task_options)
     if task_options.cron == "":  # usually a shell variable that is not set; the task must not run at once
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
     earlier = DependencyResolver(options, client)
     submission = Submission(
         kind=kind,
         args=tuple(args),
-        env=dict(pair("--env", text) for text in task_options.env or ()),
+        env=dict(parse_pair("--env", text) for text in task_options.env or ()),
         name=task_options.name,
         priority=task_options.priority,
         retries=task_options.retries,
-        backoff=backoff(task_options.backoff),
-        run_timeout_ms=duration_ms(task_options.run_timeout),
-        queue_timeout_ms=duration_ms(task_options.queue_timeout),
-        delay_ms=duration_ms(task_options.delay),
-        require=dict(pair("--require", text) for text in task_options.require or ()),
+        backoff=parse_backoff(task_options.backoff),
+        run_timeout_ms=parse_optional_ms(task_options.run_timeout),
+        queue_timeout_ms=parse_optional_ms(task_options.queue_timeout),
+        delay_ms=parse_optional_ms(task_options.delay),
+        require=dict(parse_pair("--require", text) for text in task_options.require or ()),
         slots=task_options.slots,
         cron=task_options.cron or "",
         zone=task_options.zone,
         replace=task_options.replace,
         mem=task_options.mem,
         gpus=task_options.gpus,
-        limits=limits(task_options.limit or ()),
-        grace_ms=grace_ms(task_options.grace),
-        after=await earlier.dependencies(task_options.after or (), task_options.after_each or ()),
-        array=array_for(options, task_options, args),
+        limits=parse_limits(task_options.limit or ()),
+        grace_ms=parse_grace_ms(task_options.grace),
+        after=await earlier.resolve(task_options.after or (), task_options.after_each or ()),
+        array=build_array(options, task_options, args),
         request_id=task_options.request_id or new_request_id(),
         outputs=tuple(task_options.outputs or ()),
         literal_braces=task_options.literal_braces,
@@ -71,15 +71,15 @@ async def new_submission(
         inherit_env=tuple(task_options.inherit_env or ()),
     )
     check_resources(submission)
-    note_gpu_variables(options, submission)
+    warn_gpu_variables(options, submission)
     if submission.array and submission.array.size > _MAX_TASKS:
         raise UsageError(
             f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
         )
-    return await with_files(options, client, earlier, submission, task_options)
+    return await attach_files(options, client, earlier, submission, task_options)
 
 
-def _check_numbers(options: TaskOptions) -> None:
+def _check_ranges(options: TaskOptions) -> None:
     """Check that the numbers fit into a request. With typer's own check, the help would show limits like 4294967295."""
     for option, value, least, most in (
         ("--cpus (--slots)", options.slots, 1, _MAX_COUNT),

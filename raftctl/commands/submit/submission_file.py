@@ -21,32 +21,32 @@ from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submi
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
 from raftctl.commands.submit.option_values import (
-    array_range,
-    backoff,
     check_resources,
-    content,
-    duration_ms,
-    grace_ms,
+    parse_array,
+    parse_backoff,
+    parse_grace_ms,
+    parse_optional_ms,
+    read_input,
 )
 from raftctl.errors import CliError, UsageError
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
 _MAX_FILE_BYTES = 256 * 1024 * 1024
-_NOT_BLANK = re.compile(r"\S")
+_NON_WHITESPACE = re.compile(r"\S")
 
-_Word = str | int | float | bool
+_Scalar = str | int | float | bool
 """A value that becomes text."""
 _RequestId = Annotated[str, Meta(min_length=1)]
 """An empty id would not prevent duplicates. It usually comes from a variable that is not set."""
 
 
-class _Written(Struct):
+class _RawTask(Struct):
     """The keys of a submission that are written like options. All other keys are fields of `Submission`."""
 
-    id: _Word | None = None
-    args: tuple[_Word, ...] = ()
-    env: dict[str, _Word] = {}
-    require: dict[str, _Word] = {}
+    id: _Scalar | None = None
+    args: tuple[_Scalar, ...] = ()
+    env: dict[str, _Scalar] = {}
+    require: dict[str, _Scalar] = {}
     stdin: str = ""
     backoff: str = ""
     run_timeout: str = ""
@@ -54,7 +54,7 @@ class _Written(Struct):
     delay: str = ""
     grace: str = ""
     mem: str | int = ""
-    after: tuple[_Word, ...] = ()
+    after: tuple[_Scalar, ...] = ()
     after_each: tuple[str, ...] = ()
     array: str | int | list[str | int] | None = None
     each: (
@@ -65,18 +65,18 @@ class _Written(Struct):
     request_id: _RequestId = ""
 
 
-class _WrittenGraph(Struct):
+class _RawGraph(Struct):
     tasks: Annotated[list[dict[str, Any]], Meta(min_length=1)]
     name: str = ""
     max_failures: int = 0
     request_id: _RequestId = ""
 
 
-_PLAIN_KEYS = {name for name in Submission.__struct_fields__ if not name.endswith("_ms")}
-_PLAIN_KEYS -= {"payload", "complete_output", *_Written.__struct_fields__}
+_PASSTHROUGH_KEYS = {name for name in Submission.__struct_fields__ if not name.endswith("_ms")}
+_PASSTHROUGH_KEYS -= {"payload", "complete_output", *_RawTask.__struct_fields__}
 
 
-async def from_file(
+async def load_submissions(
     path: str, earlier: DependencyResolver, timeout_s: float | None
 ) -> list[Submission] | Graph:
     """Read a file of submissions; ``-`` is stdin.
@@ -86,26 +86,26 @@ async def from_file(
         CliError: it names a task or job that does not exist.
     """
     name = "standard input" if path == "-" else path
-    documents = _documents(content(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
+    documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
-        return await _graph(documents[0], name, earlier)
+        return await _parse_graph(documents[0], name, earlier)
     if len(documents) == 1 and isinstance(documents[0], list):
         documents = documents[0]
     if not documents:
         raise UsageError(f"{name} contains no submission", _EXAMPLE)
     submissions = []
     for number, document in enumerate(documents, start=1):
-        with _naming(f"{name}, submission {number}"):
-            submissions.append((await _task(document, {}, earlier)).submission)
+        with _error_context(f"{name}, submission {number}"):
+            submissions.append((await _parse_task(document, {}, earlier)).submission)
     return submissions
 
 
-def _documents(data: bytes, name: str) -> list[Any]:
+def _parse_documents(data: bytes, name: str) -> list[Any]:
     """Return the JSON values that follow each other in a file."""
     documents, decoder, end = [], json.JSONDecoder(), 0
     try:
         text = data.decode()
-        while start := _NOT_BLANK.search(text, end):
+        while start := _NON_WHITESPACE.search(text, end):
             document, end = decoder.raw_decode(text, start.start())
             documents.append(document)
     except UnicodeDecodeError as error:
@@ -123,7 +123,7 @@ def _documents(data: bytes, name: str) -> list[Any]:
 
 
 @contextmanager
-def _naming(place: str) -> Iterator[None]:
+def _error_context(place: str) -> Iterator[None]:
     """Let the errors of this block begin with their place in the file."""
     try:
         yield
@@ -138,7 +138,7 @@ def _naming(place: str) -> Iterator[None]:
         raise CliError(f"{place}: {error.message}", error.try_, error.exit_code) from None
 
 
-def _refuse_unknown_keys(document: Mapping[str, Any], known: Collection[str]) -> None:
+def _check_keys(document: Mapping[str, Any], known: Collection[str]) -> None:
     """Raise UsageError for an unknown key. msgspec could find it, too, but would not name the right one."""
     if unknown := sorted(document.keys() - known):
         close = get_close_matches(unknown[0], known, n=1)
@@ -146,11 +146,11 @@ def _refuse_unknown_keys(document: Mapping[str, Any], known: Collection[str]) ->
         raise UsageError(f"unknown key {unknown[0]!r}", instead)
 
 
-async def _graph(document: Mapping[str, Any], name: str, earlier: DependencyResolver) -> Graph:
+async def _parse_graph(document: Mapping[str, Any], name: str, earlier: DependencyResolver) -> Graph:
     positions: dict[str, int] = {}
-    with _naming(name):
-        _refuse_unknown_keys(document, _WrittenGraph.__struct_fields__)
-        graph = msgspec.convert(document, _WrittenGraph)
+    with _error_context(name):
+        _check_keys(document, _RawGraph.__struct_fields__)
+        graph = msgspec.convert(document, _RawGraph)
         for position, task in enumerate(graph.tasks):
             if task.get("id") is not None and positions.setdefault(str(task["id"]), position) != position:
                 raise UsageError(
@@ -158,20 +158,20 @@ async def _graph(document: Mapping[str, Any], name: str, earlier: DependencyReso
                 )
     tasks = []
     for position, task in enumerate(graph.tasks):
-        with _naming(f"{name}, task {task.get('id', position)!r}"):
-            tasks.append(await _task(task, positions, earlier))
+        with _error_context(f"{name}, task {task.get('id', position)!r}"):
+            tasks.append(await _parse_task(task, positions, earlier))
     return Graph(tuple(tasks), name=graph.name, max_failures=graph.max_failures, request_id=graph.request_id)
 
 
-async def _task(document: Any, positions: Mapping[str, int], earlier: DependencyResolver) -> GraphTask:
+async def _parse_task(document: Any, positions: Mapping[str, int], earlier: DependencyResolver) -> GraphTask:
     """Read one submission.
 
     Args:
         positions: the ids of the tasks of its graph. They take precedence over the names of earlier work.
     """
-    written = msgspec.convert(document, _Written)
-    _refuse_unknown_keys(document, _PLAIN_KEYS.union(_Written.__struct_fields__))
-    plain = msgspec.convert({key: document[key] for key in document.keys() & _PLAIN_KEYS}, Submission)
+    written = msgspec.convert(document, _RawTask)
+    _check_keys(document, _PASSTHROUGH_KEYS.union(_RawTask.__struct_fields__))
+    plain = msgspec.convert({key: document[key] for key in document.keys() & _PASSTHROUGH_KEYS}, Submission)
     edges, others, inputs = [], [], []
     for text in map(str, written.after):
         word, condition = split_condition(text)
@@ -184,28 +184,28 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: Dependency
             )
         else:
             others.append(text)
-    after = await earlier.dependencies(others, written.after_each)
+    after = await earlier.resolve(others, written.after_each)
     for text in plain.inputs:
         word, colon, pattern = text.partition(":")
         if word in positions:
             inputs.append(f"#{positions[word]}{colon}{pattern}")
         else:
-            inputs += [text] if text.startswith("#") else await earlier.files(text)
+            inputs += [text] if text.startswith("#") else await earlier.resolve_inputs(text)
     submission = replace(
         plain,
-        args=tuple(map(_text, written.args)),
-        env={_text(key): _text(value) for key, value in written.env.items()},
+        args=tuple(map(_to_os_string, written.args)),
+        env={_to_os_string(key): _to_os_string(value) for key, value in written.env.items()},
         require={key: str(value) for key, value in written.require.items()},
         payload=written.stdin.encode(),
-        backoff=backoff(written.backoff or None),
-        run_timeout_ms=duration_ms(written.run_timeout),
-        queue_timeout_ms=duration_ms(written.queue_timeout),
-        delay_ms=duration_ms(written.delay),
-        grace_ms=grace_ms(written.grace),
+        backoff=parse_backoff(written.backoff or None),
+        run_timeout_ms=parse_optional_ms(written.run_timeout),
+        queue_timeout_ms=parse_optional_ms(written.queue_timeout),
+        delay_ms=parse_optional_ms(written.delay),
+        grace_ms=parse_grace_ms(written.grace),
         mem=str(written.mem),
         after=after,
         inputs=tuple(inputs),
-        array=_array(written),
+        array=_build_array(written),
         request_id=written.request_id,
     )
     check_resources(submission)
@@ -213,17 +213,17 @@ async def _task(document: Any, positions: Mapping[str, int], earlier: Dependency
     return GraphTask(submission, tuple(edges))
 
 
-def _text(word: _Word) -> str:
+def _to_os_string(word: _Scalar) -> str:
     """Return an argument or a variable as text. Raises UnicodeEncodeError if no program could get it."""
     os.fsencode(text := str(word))
     return text
 
 
-def _array(written: _Written) -> ArrayRange | None:
+def _build_array(written: _RawTask) -> ArrayRange | None:
     """Read ``array``, a text or a list of indexes, or ``each``: a list of values, or an object with a list per name."""
     if written.each is not None and written.array is not None:
         raise UsageError('"array" cannot be combined with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
     if written.each is not None:
         return ArrayRange.each(written.each, max_failures=written.max_failures, max_running=written.at_once)
     indexes = ",".join(map(str, written.array)) if isinstance(written.array, list) else written.array
-    return array_range(None if indexes is None else str(indexes), written.max_failures, written.at_once)
+    return parse_array(None if indexes is None else str(indexes), written.max_failures, written.at_once)

@@ -1,4 +1,4 @@
-"""The options of ``run`` and ``submit`` that describe a task. `new_submission` turns them into a submission."""
+"""The options of ``run`` and ``submit`` that describe a task. `build_submission` turns them into a submission."""
 
 import inspect
 import os
@@ -28,7 +28,7 @@ _HELP_GROUPS = {
     "Environment": "--cwd --env --inherit-env --project",
 }
 
-_SOURCES_OF_WORK = frozenset(("--array", "--each-line", "--each-row", "--file", "--stdin", "--cron"))
+_SINGLE_USE_OPTIONS = frozenset(("--array", "--each-line", "--each-row", "--file", "--stdin", "--cron"))
 """Options whose earlier value would be lost work. For other options the last value wins, so wrappers can override."""
 
 
@@ -39,7 +39,7 @@ class TaskCommand(typer.core.TyperCommand):
         """Reject a repeated source of work, of which the parser would silently keep the last value."""
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter[Any](given).items():
-            if count > 1 and _SOURCES_OF_WORK.intersection(option.opts) and not ctx.resilient_parsing:
+            if count > 1 and _SINGLE_USE_OPTIONS.intersection(option.opts) and not ctx.resilient_parsing:
                 raise UsageError(
                     f"{option.opts[0]} can be given only once",
                     "remove one; for all combinations of several lists, repeat --each NAME=A,B,C",
@@ -233,10 +233,10 @@ class TaskOptions(Record, kw_only=True):
 
     # Only `run` sets these: where it writes the files of --out, and False if it only checks the input files.
     into: str = ""
-    stores_files: bool = True
+    upload_files: bool = True
 
     @property
-    def tables(self) -> tuple[str | None, ...]:
+    def value_files(self) -> tuple[str | None, ...]:
         """The files with values for the tasks; ``-`` is standard input."""
         return self.each_row, self.each_line
 

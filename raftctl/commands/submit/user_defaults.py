@@ -19,20 +19,20 @@ class UserDefaults:
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._client = client
         if options.address is None:
-            self._chosen = task_defaults(options.cluster_name(), "")
+            self._defaults = task_defaults(options.cluster_name(), "")
         else:
             found = find_endpoints(options.cluster, options.address)
-            self._chosen = task_defaults(found.cluster, found.join_file)
+            self._defaults = task_defaults(found.cluster, found.join_file)
 
-    def add_to(self, submission: Submission) -> Submission:
+    def apply(self, submission: Submission) -> Submission:
         """Add each default that this task accepts. For example, one with input files accepts no directory."""
-        if self._chosen.cwd and not submission.cwd:
-            submission = self._if_accepted(submission, cwd=os.path.expanduser(self._chosen.cwd))
-        for pattern in self._chosen.inherit_env:
-            submission = self._if_accepted(submission, inherit_env=(*submission.inherit_env, pattern))
+        if self._defaults.cwd and not submission.cwd:
+            submission = self._replace_if_valid(submission, cwd=os.path.expanduser(self._defaults.cwd))
+        for pattern in self._defaults.inherit_env:
+            submission = self._replace_if_valid(submission, inherit_env=(*submission.inherit_env, pattern))
         return submission
 
-    def _if_accepted(self, submission: Submission, **change: object) -> Submission:
+    def _replace_if_valid(self, submission: Submission, **change: object) -> Submission:
         with suppress(InvalidRequest):
             self._client._surroundings.directory_of(changed := replace(submission, **change))
             return changed

@@ -11,10 +11,10 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
 from raftd.errors import Refused
 
-_TOGETHER = 1_000  # how many tasks or jobs one request cancels
+_CANCEL_BATCH_SIZE = 1_000  # how many tasks or jobs one request cancels
 
 
-async def cancel_everything(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
+async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
     """Cancel all tasks and jobs of this user that have not ended, or those of all owners."""
     me = await client.whoami()
     if all_owners and me.role != "operator":
@@ -34,8 +34,8 @@ async def cancel_everything(options: GlobalOptions, client: AsyncClient, *, all_
     # frees slots. And cancel newer work first, because it may start when older work ends.
     ids = sorted(found, key=found.__getitem__)
     replies: list[Affected] = []
-    for start in range(0, len(ids), _TOGETHER):
-        replies += await client.cancel(*ids[start : start + _TOGETHER])
+    for start in range(0, len(ids), _CANCEL_BATCH_SIZE):
+        replies += await client.cancel(*ids[start : start + _CANCEL_BATCH_SIZE])
     if replies:
         show_cancelled(options, replies[::-1])
     else:
@@ -48,7 +48,7 @@ async def cancel_everything(options: GlobalOptions, client: AsyncClient, *, all_
 
 def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
     """Print what a cancellation did to each task and job, then raise the first error."""
-    show_affected(options, replies, "cancelled_count", _cancelled_line)
+    show_affected(options, replies, "cancelled_count", _format_cancelled)
 
 
 def show_paused(options: GlobalOptions, replies: Sequence[Affected], word: str) -> None:
@@ -89,7 +89,7 @@ def show_affected(
             raise reply.error
 
 
-def _cancelled_line(reply: Affected) -> str:
+def _format_cancelled(reply: Affected) -> str:
     if is_job(reply.id):
         return f"{reply.id}: {count_of(reply.count, 'task')} cancelled"
     if reply.state == "running":

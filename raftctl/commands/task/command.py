@@ -19,23 +19,23 @@ from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
 from raftctl.client.wire import refuse_hidden, refuse_schedule
-from raftctl.commands.task.bulk import cancel_everything, show_affected, show_cancelled, show_paused
+from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
     Mine,
     Owner,
-    Selection,
-    chosen_owner,
-    print_for_people,
-    print_for_programs,
+    TaskQuery,
+    print_task_data,
+    print_task_table,
+    resolve_owner,
 )
 from raftctl.commands.task.results import print_results, save_outputs
-from raftctl.commands.waiting.bulk_read import describe_missing, read_each, read_tasks, refuse_missing
-from raftctl.commands.waiting.follow import follow_several
-from raftctl.commands.waiting.messages import submitted_text
-from raftctl.commands.waiting.progress import say_paused
-from raftctl.commands.waiting.task_output import print_output, print_several, with_last_runs
-from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_named
+from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
+from raftctl.commands.waiting.follow import follow_tasks
+from raftctl.commands.waiting.messages import format_submitted
+from raftctl.commands.waiting.progress import warn_paused
+from raftctl.commands.waiting.task_output import print_output, print_outputs, resolve_last_runs
+from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
 from raftctl.errors import CliError, UsageError
 
 app = CommandGroup("List, explain, wait for, retry and cancel tasks.")
@@ -83,19 +83,19 @@ async def list_(
       raftctl task list last --state failed
       raftctl task list --since 1d --name 'exp*'
     """
-    states, max_age_ms = _states(state), None if since is None else parse_duration_ms(since)
+    states, max_age_ms = _parse_states(state), None if since is None else parse_duration_ms(since)
     chosen = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
     if job:
         chosen += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
-    owner = await chosen_owner(client, owner, mine=mine)
-    selection = Selection(chosen, states, name, owner, stale, search, max_age_ms)
+    owner = await resolve_owner(client, owner, mine=mine)
+    selection = TaskQuery(chosen, states, name, owner, stale, search, max_age_ms)
     if options.machine or options.quiet:
-        await print_for_programs(options, selection.tasks(client, limit))
+        await print_task_data(options, selection.tasks(client, limit))
     else:
-        await print_for_people(options, client, selection, limit or DEFAULT_LIMIT)
+        await print_task_table(options, client, selection, limit or DEFAULT_LIMIT)
 
 
-def _states(options: list[str] | None) -> list[TaskState]:
+def _parse_states(options: list[str] | None) -> list[TaskState]:
     """Return the states that the values of ``--state`` name. Each value can be a list with commas."""
     known = [one for one in TaskState if one is not TaskState.UNKNOWN]
     words = [word for text in options or () for word in text.split(",")]
@@ -120,7 +120,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
         [task.task_id for task in tasks],
         lambda: views.tasks.stack([views.tasks.render_task(task, now_ms(task.read)) for task in tasks]),
     )
-    refuse_missing(task_ids, tasks)
+    raise_if_missing(task_ids, tasks)
 
 
 @app.command()
@@ -132,7 +132,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    ended = await wait_for_named(options, client, await selectors.find(client, ids, runs=True))
+    ended = await wait_for_selectors(options, client, await selectors.find(client, ids, runs=True))
     await emit_tasks(options, client, ended)
     exit_if_failed(ended)
 
@@ -180,7 +180,7 @@ async def result(
         if missing := describe_missing(task_ids, tasks):
             output.print_error(f"warning: {missing}")
         raise
-    refuse_missing(task_ids, tasks)
+    raise_if_missing(task_ids, tasks)
 
 
 @app.command()
@@ -210,7 +210,7 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
         ),
     )
     if not is_many:
-        refuse_missing(task_ids, tasks)
+        raise_if_missing(task_ids, tasks)
     elif missing := len(task_ids) - len(tasks):
         output.say(options, f"and {count_of(missing, 'task')} without a record: deleted, or not created yet")
 
@@ -261,12 +261,12 @@ async def retry(
                     ]
                 ),
                 [ident for new in accepted.values() for ident in (new.job_id or new.task_id, *new.revived)],
-                lambda: "\n".join(_retried_text(old, new) for old, new in accepted.items()),
+                lambda: "\n".join(_format_retry(old, new) for old, new in accepted.items()),
             )
 
 
-def _retried_text(old: str, new: Accepted) -> str:
-    text = f"{submitted_text(new)}; {old} again"
+def _format_retry(old: str, new: Accepted) -> str:
+    text = f"{format_submitted(new)}; {old} again"
     if not new.revived:
         return text
     first, *others = new.revived
@@ -298,10 +298,12 @@ async def purge(
     """
     if bool(ids) == (older_than is not None):
         raise UsageError("give either task ids or --older-than", "raftctl task purge --older-than 1h")
-    states = _states(state)
+    states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     chosen = await resolve_ids(client, ids or (), own=True)
-    chosen += [one for ident in chosen if is_job(ident) for one in await _single_retries(client, ident)]
+    chosen += [
+        one for ident in chosen if is_job(ident) for one in await _find_standalone_retries(client, ident)
+    ]
     purged = await client.purge(*dict.fromkeys(chosen), older_than_ms=age_ms, states=states)
     output.emit(
         options,
@@ -316,7 +318,7 @@ async def purge(
         raise error
 
 
-async def _single_retries(client: AsyncClient, job_id: str) -> list[str]:
+async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str]:
     """Return all retries of the tasks of a job that are not part of another job."""
     try:
         job = await client.job(job_id)
@@ -363,13 +365,15 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        chosen = await with_last_runs(client, await resolve_ids(client, ids or [selectors.LAST], runs=True))
+        chosen = await resolve_last_runs(
+            client, await resolve_ids(client, ids or [selectors.LAST], runs=True)
+        )
         if follow:
-            await follow_several(
+            await follow_tasks(
                 options, client, await resolve_ids(client, chosen, IdKind.TASKS), attempt, tail
             )
         elif failed or len(chosen) > 1 or is_job(chosen[0]):
-            await print_several(options, client, chosen, attempt, tail, failed_only=failed)
+            await print_outputs(options, client, chosen, attempt, tail, failed_only=failed)
         else:
             await print_output(options, client, chosen[0], attempt, tail=tail)
 
@@ -398,7 +402,7 @@ async def cancel(
             "raftctl cancel last, or raftctl cancel --mine",
         )
     if mine or all_owners or is_all:
-        await cancel_everything(options, client, all_owners=all_owners)
+        await cancel_all(options, client, all_owners=all_owners)
     else:
         show_cancelled(options, await client.cancel(*ids or ()))
 
@@ -426,7 +430,7 @@ async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     show_paused(options, replies, "resumed")
     for reply in replies:
         if is_job(reply.id) and (await client.job(reply.id)).paused:  # it reuses paused tasks
-            await say_paused(options, client, reply.id)
+            await warn_paused(options, client, reply.id)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

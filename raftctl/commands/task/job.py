@@ -15,8 +15,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, now_ms
 from raftctl.client.reads import selectors
 from raftctl.commands.task.bulk import show_cancelled
-from raftctl.commands.task.listing import Mine, Owner, chosen_owner
-from raftctl.commands.waiting.wait import exit_if_failed, failures_of, wait_for_named
+from raftctl.commands.task.listing import Mine, Owner, resolve_owner
+from raftctl.commands.waiting.wait import exit_if_failed, fetch_failures, wait_for_selectors
 
 app = CommandGroup("List, wait for and cancel arrays and graphs of tasks.")
 
@@ -41,7 +41,7 @@ async def list_(
     Examples:
       raftctl job list --unfinished
     """
-    owner = await chosen_owner(client, owner, mine=mine)
+    owner = await resolve_owner(client, owner, mine=mine)
     newest = client.jobs(unfinished=unfinished, owner=owner, limit=limit, newest_first=True)
     jobs = [job async for job in newest][::-1]
     output.emit(
@@ -63,10 +63,10 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """
     chosen = await resolve_ids(client, ids, IdKind.JOBS)
     found = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in chosen]
-    await _emit(options, client, chosen, found)
+    await _emit_details(options, client, chosen, found)
 
 
-async def _emit(
+async def _emit_details(
     options: GlobalOptions, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]
 ) -> None:
     """Print the details of jobs, and of tasks that are not part of a job."""
@@ -77,7 +77,7 @@ async def _emit(
             values.append(views.data.dump_task(one))
             details.append(views.tasks.render_task(one, now_ms(one.read)))
         else:
-            failures = await failures_of(client, one)
+            failures = await fetch_failures(client, one)
             values.append(
                 views.data.dump_job(one)
                 | {
@@ -106,9 +106,9 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
             if one.name
             else await selectors.find(client, await resolve_ids(client, one.ids, IdKind.JOBS))
         )
-    ended = await wait_for_named(options, client, found)
+    ended = await wait_for_selectors(options, client, found)
     if options.machine or options.quiet:
-        await _emit(options, client, list(map(selectors.id_of, ended)), ended)
+        await _emit_details(options, client, list(map(selectors.id_of, ended)), ended)
     exit_if_failed(ended)
 
 

@@ -25,7 +25,7 @@ Owner = Annotated[str, typer.Option("--owner", metavar="NAME", help="Only those 
 Mine = Annotated[bool, typer.Option("--mine", help="Only your own.")]
 
 
-async def chosen_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
+async def resolve_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
     """Return the owner that ``--owner`` or ``--mine`` selects; empty for all."""
     if owner and mine:
         raise UsageError("--mine and --owner cannot be combined", "one of the two")
@@ -33,7 +33,7 @@ async def chosen_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class TaskQuery:
     """The tasks that ``task list`` asks for. A field that is empty selects all.
 
     Attributes:
@@ -53,18 +53,18 @@ class Selection:
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
         """Yield the tasks, the latest at the end. With `limit`, yield only that many of the newest."""
         if limit is None and len(self.ids) <= 1:  # there can be more of them than fit into the memory
-            async for task in self._of(client, self.ids[0] if self.ids else "", None):
+            async for task in self._fetch(client, self.ids[0] if self.ids else "", None):
                 yield task
             return
         found = {
             number_of(task.task_id): task
             for ident in self.ids or [""]
-            async for task in self._of(client, ident, limit)
+            async for task in self._fetch(client, ident, limit)
         }
         for number in sorted(found)[-(limit or len(found)) :]:
             yield found[number]
 
-    async def _of(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
+    async def _fetch(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
         """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
         is_task = bool(ident) and not is_job(ident)
         if is_task:
@@ -84,7 +84,7 @@ class Selection:
             yield task
 
 
-async def print_for_programs(options: GlobalOptions, tasks: AsyncIterator[Task]) -> None:
+async def print_task_data(options: GlobalOptions, tasks: AsyncIterator[Task]) -> None:
     """Print each task when it arrives. The whole output is one JSON array, or one id per line.
 
     CSV is printed at the end, because its header needs the names of all values.
@@ -108,17 +108,17 @@ def _print_csv(rows: Sequence[dict[str, object]]) -> None:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for cells in (names, *(map(row.get, names) for row in rows)):
-        writer.writerow(_escaped(cell) if isinstance(cell, str) else cell for cell in cells)
+        writer.writerow(_escape_cell(cell) if isinstance(cell, str) else cell for cell in cells)
     output.write_data(text.getvalue())
 
 
-def _escaped(cell: str) -> str:
+def _escape_cell(cell: str) -> str:
     """Escape what could control a terminal. CSV can contain tabs and line breaks."""
     return re.sub(r"[^\t\n]+", lambda found: printable(found[0]), from_utf8(cell))
 
 
-async def print_for_people(
-    options: GlobalOptions, client: AsyncClient, selection: Selection, limit: int
+async def print_task_table(
+    options: GlobalOptions, client: AsyncClient, selection: TaskQuery, limit: int
 ) -> None:
     """Print a line for each of the newest tasks, and say if there are older ones."""
     found = [task async for task in selection.tasks(client, limit + 1)]

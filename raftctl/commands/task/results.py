@@ -13,9 +13,9 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import TaskFailed
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
-from raftctl.commands.render.image import MAGIC, SUFFIXES, Picture, read_tile, write_picture
-from raftctl.commands.waiting.bulk_read import read_each, these_have
-from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.render.image import MAGIC, SUFFIXES, Image, read_tile, write_image
+from raftctl.commands.waiting.bulk_read import format_subject, read_each
+from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import CliError, UsageError, naming_file
 
 
@@ -47,14 +47,14 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
         with interrupts.raising():
             output.emit(options, output.one_or_all(values), results, lambda: "")
-    _refuse_failed(tasks, "no result, because only tasks that succeed have one")
+    _raise_if_failed(tasks, "no result, because only tasks that succeed have one")
 
 
 def _write_result(content: bytes, file: Path) -> None:
     """Write a result to a file. A tile of a picture becomes a picture if the file is a .png or .exr."""
     if content.startswith(MAGIC) and file.suffix.lower() in SUFFIXES:
         tile = read_tile(content)
-        write_picture(Picture(tile.width, tile.height, tile.pixels), file)
+        write_image(Image(tile.width, tile.height, tile.pixels), file)
     else:
         file.write_bytes(content)
 
@@ -84,7 +84,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
     """Write the output files of the tasks that succeeded to a directory.
 
     Args:
-        into: see `Downloads`.
+        into: see `Downloader`.
 
     Raises:
         TaskFailed: a task has not succeeded. The files of the others were written.
@@ -97,7 +97,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
                 f"{succeeded[0].task_id} has returned no files",
                 "raftctl run --out 'frame_*.png' ... collects files",
             )
-        downloads = Downloads(options, client, into, None)
+        downloads = Downloader(options, client, into, None)
         for task in succeeded:  # before anything is written
             downloads.check(task)
         written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
@@ -107,9 +107,9 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
             [path for paths in written.values() for path in paths],
             downloads.summary,
         )
-    _refuse_failed(tasks, "no output files, because only tasks that succeed return files")
+    _raise_if_failed(tasks, "no output files, because only tasks that succeed return files")
 
 
-def _refuse_failed(tasks: Sequence[Task], lack: str) -> None:
+def _raise_if_failed(tasks: Sequence[Task], lack: str) -> None:
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
-        raise TaskFailed(f"{these_have(failed)} {lack}", f"raftctl task info {failed[0]}")
+        raise TaskFailed(f"{format_subject(failed)} {lack}", f"raftctl task info {failed[0]}")

@@ -24,7 +24,7 @@ async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: boo
     return [found[task_id] for task_id in task_ids if task_id in found]
 
 
-def refuse_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
+def raise_if_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
     """Raise TaskNotFound if `read_tasks` has left out tasks. Call it after you have printed the others."""
     if message := describe_missing(task_ids, tasks):
         raise TaskNotFound(message, "raftctl settings")
@@ -34,10 +34,10 @@ def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
     """Return a message about the ids that are not among `tasks`; empty if there are none."""
     found = {task.task_id for task in tasks}
     missing = [task_id for task_id in task_ids if task_id not in found]
-    return f"{these_have(missing)} no record: not created yet, {EVICTED}" if missing else ""
+    return f"{format_subject(missing)} no record: not created yet, {EVICTED}" if missing else ""
 
 
-def these_have(task_ids: Sequence[str]) -> str:
+def format_subject(task_ids: Sequence[str]) -> str:
     """Return the beginning of a sentence: ``t3 has``, or ``t3 and 2 other tasks have``."""
     first, *others = task_ids
     return f"{first} and {count_of(len(others), 'other task')} have" if others else f"{first} has"

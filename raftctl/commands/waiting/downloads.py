@@ -21,7 +21,7 @@ from raftctl.errors import CliError, system_error
 from raftd.errors import RaftdError
 
 
-class Downloads:
+class Downloader:
     """The files that one command writes. No file of a task replaces that of another task.
 
     Args:
@@ -44,14 +44,14 @@ class Downloads:
         self._indexes = frozenset(array.indexes if array else [None])
         self.earlier: Mapping[str, int | None] = {}
         self.done: set[str] = set()
-        self._kept: set[Path] = set()
+        self._preserved_paths: set[Path] = set()
         self._writers: dict[Path, str] = {}
-        self._saved: list[Task] = []
-        self._left_out: list[str] = []
+        self._saved_tasks: list[Task] = []
+        self._skip_notes: list[str] = []
         self._failures: list[CliError] = []
-        self._with_deleted_files = ""
+        self._deleted_files_task_id = ""
 
-    def _destination(self, task: Task) -> Destination:
+    def _resolve_destination(self, task: Task) -> Destination:
         if self._submission is None:
             return Destination.from_record(self._into, task)
         index = self.earlier.get(task.task_id, task.array_index)
@@ -59,7 +59,7 @@ class Downloads:
             raise CliError(f"{task.task_id} has the index {index}, which this command has not submitted")
         return Destination.from_submission(self._into, self._submission, index, task.task_id)
 
-    def _claim(self, task: Task, directory: Path, name: str) -> None:
+    def _claim_path(self, task: Task, directory: Path, name: str) -> None:
         """Note that a task writes a file. Raises CliError if another task has returned a file for the same path."""
         if (other := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
             apart = shlex.quote(os.path.join(self._into, "{}"))
@@ -71,18 +71,18 @@ class Downloads:
 
     def check(self, task: Task) -> None:
         """Raise what `save` would raise for the names in a record. The files in a directory are known only later."""
-        destination = self._destination(task)
+        destination = self._resolve_destination(task)
         for name in task.output_files:
             if destination.path_of(name) and not name.endswith("/"):
-                self._claim(task, destination.directory, name)
+                self._claim_path(task, destination.directory, name)
 
     async def save(self, task: Task) -> list[Path]:
         """Write the files of a task that has succeeded, and return their paths."""
-        destination = self._destination(task)
-        claim = partial(self._claim, task, destination.directory)
+        destination = self._resolve_destination(task)
+        claim = partial(self._claim_path, task, destination.directory)
         destination.keeps_edits = task.task_id in self.done
         paths = await self._client.download_files(task, destination, check=claim)
-        self._kept.update(destination.kept)
+        self._preserved_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {printable(str(path))}, which differs from the result of {task.task_id}"
             output.say(self._options, f"note: {text}; to get that, delete the file and repeat the command")
@@ -90,7 +90,7 @@ class Downloads:
             text = f"{task.task_id} has returned {printable(min(left_out))}, which --out does not name"
             if task.task_id not in self.earlier:
                 raise CliError(text)
-            self._left_out.append(text)  # the earlier command may have had a further --out
+            self._skip_notes.append(text)  # the earlier command may have had a further --out
         if destination.missing:
             raise CliError(
                 f"{task.task_id} has returned nothing for --out {printable(destination.missing[0])}"
@@ -98,15 +98,15 @@ class Downloads:
         written = {
             name: ref
             for name, ref in task.output_files.items()
-            if name not in left_out and destination.directory / name not in self._kept
+            if name not in left_out and destination.directory / name not in self._preserved_paths
         }
-        self._saved.append(replace(task, output_files=written))
+        self._saved_tasks.append(replace(task, output_files=written))
         return paths
 
     async def fetch(self, task: Task) -> None:
         """Write the files of an ended task. If this fails, `finish` raises the error: other tasks still run."""
         if task.last_attempt and task.last_attempt.files_deleted:
-            self._with_deleted_files = task.task_id
+            self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return
         again = (
@@ -128,14 +128,14 @@ class Downloads:
 
     def finish(self) -> None:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
-        if self._saved:
+        if self._saved_tasks:
             output.say(self._options, self.summary())
-        if task_id := self._with_deleted_files:
+        if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
             output.say(self._options, f"note: {text}; to get them, run it again with --out NAME")
-        if self._left_out:
-            tasks = count_of(len(self._left_out), "earlier task")
-            output.say(self._options, f"note: some files of {tasks} were left out: {self._left_out[0]}")
+        if self._skip_notes:
+            tasks = count_of(len(self._skip_notes), "earlier task")
+            output.say(self._options, f"note: some files of {tasks} were left out: {self._skip_notes[0]}")
         if self._failures:
             first, tasks = self._failures[0], count_of(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
@@ -144,7 +144,9 @@ class Downloads:
         """Return how many files were written, and where."""
         place = "this directory" if self._into == os.curdir else printable(self._into)
         # An archive is one blob with many files.
-        counts = Counter(task_id for path, task_id in self._writers.items() if path not in self._kept)
-        count = sum(counts[task.task_id] for task in self._saved)
-        saved = [] if self._kept and not count else self._saved
+        counts = Counter(
+            task_id for path, task_id in self._writers.items() if path not in self._preserved_paths
+        )
+        count = sum(counts[task.task_id] for task in self._saved_tasks)
+        saved = [] if self._preserved_paths and not count else self._saved_tasks
         return f"wrote {views.tasks.summarize_files(saved, count)} to {place}"

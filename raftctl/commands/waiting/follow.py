@@ -17,28 +17,28 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.task_output import Seen
 from raftctl.client.wire import refuse_hidden
-from raftctl.commands.waiting.messages import say_why_waiting
+from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import LogWriter, last_lines
-from raftctl.commands.waiting.transcript import Transcript, streams_in_files
+from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.5
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 """The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""
 
-_WAITING_S = 2.0
+_PENDING_NOTICE_DELAY_S = 2.0
 """After this time, a message says why a task has not started yet."""
 
-_RELEASE_S = 1.0
+_RELEASE_TIMEOUT_S = 1.0
 """How long a command that ends early tries to tell the node that it reads no more output."""
 
-_INTERRUPTED_S = 2.0
+_RECONNECT_NOTICE_DELAY_S = 2.0
 """After this time without a connection, a message says so. If one node is lost, another one answers sooner."""
 
-_LOST_NODE_S = 60.0
+_LOST_NODE_TIMEOUT_S = 60.0
 """How long to wait for the rest of the output of an attempt that has ended. Its node may be restarting."""
 
 
-_PRINTING = ThreadPoolExecutor(1, "output")
+_OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
 """The thread that prints output. There is only one: if it still writes the output of a lost attempt to a slow reader,
 the output of the next attempt must wait."""
 
@@ -58,16 +58,16 @@ class Printer:
 
     async def write(self, chunk: LogChunk) -> None:
         """Print a part of the output. Returns when it is written."""
-        await asyncio.get_running_loop().run_in_executor(_PRINTING, self._write, chunk)
+        await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, self._write, chunk)
 
     def _write(self, chunk: LogChunk) -> None:
-        new = chunk if self.transcript is None else self.transcript.take(chunk)
+        new = chunk if self.transcript is None else self.transcript.feed(chunk)
         if new is not None:
             self._writer.write(new)
 
 
 class TaskWatch:
-    """The latest record of a task, which `watching` keeps up to date."""
+    """The latest record of a task, which `watch_task` keeps up to date."""
 
     def __init__(self, task: Task) -> None:
         self.task = task
@@ -79,7 +79,7 @@ class TaskWatch:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def until(self, holds: Callable[[Task], bool]) -> Task:
+    async def wait_until(self, holds: Callable[[Task], bool]) -> Task:
         """Wait until the task meets a condition. `holds` returns whether it does. Return the task."""
         while not holds(self.task):
             await self._changed.wait()
@@ -97,17 +97,17 @@ class TaskWatch:
         is_forgotten = self.task.state.terminal or (last is not None and last.number > number)
         return AttemptOutcome.LOST if is_forgotten else AttemptOutcome.RUNNING
 
-    async def until_ended(self, number: int) -> None:
+    async def wait_finished(self, number: int) -> None:
         """Wait until an attempt has ended."""
-        await self.until(lambda _: self.outcome(number) is not AttemptOutcome.RUNNING)
+        await self.wait_until(lambda _: self.outcome(number) is not AttemptOutcome.RUNNING)
 
-    async def until_lost(self, number: int) -> None:
+    async def wait_lost(self, number: int) -> None:
         """Wait until the node of an attempt is lost."""
-        await self.until(lambda _: self.outcome(number) is AttemptOutcome.LOST)
+        await self.wait_until(lambda _: self.outcome(number) is AttemptOutcome.LOST)
 
 
 @asynccontextmanager
-async def watching(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
+async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
     """Watch a task until the block ends. If the connection to the cluster is lost, try again."""
     watch = TaskWatch(await client.task(task_id))
     loop, later = asyncio.get_running_loop(), contextlib.ExitStack()
@@ -121,7 +121,9 @@ async def watching(options: GlobalOptions, client: AsyncClient, task_id: str) ->
                 later.close()  # cancels the message about the last interruption
                 if batch.interruption is not None:
                     text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
-                    later.callback(loop.call_later(_INTERRUPTED_S, output.say, options, text).cancel)
+                    later.callback(
+                        loop.call_later(_RECONNECT_NOTICE_DELAY_S, output.say, options, text).cancel
+                    )
                 for change in batch.changes:
                     if change.task is not None:
                         watch.update(change.task)
@@ -135,19 +137,19 @@ async def watching(options: GlobalOptions, client: AsyncClient, task_id: str) ->
             yield watch
 
 
-def transcript_of(options: GlobalOptions, task_id: str) -> closing[Transcript]:
+def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]:
     """Return a context manager with the `Transcript` for a task whose output this command prints."""
     return closing(Transcript(task_id, partial(output.say, options), is_terminal=sys.stdout.isatty()))
 
 
-async def follow_several(
+async def follow_tasks(
     options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], attempt: int, tail: int | None
 ) -> None:
     """Print the output of tasks until they have ended, one after the other. Args are as in `print_output`."""
     for task_id in task_ids:
         if len(task_ids) > 1:
             output.say(options, f"==> {task_id} <==")
-        async with watching(options, client, task_id) as watch:
+        async with watch_task(options, client, task_id) as watch:
             refuse_hidden(watch.task)
             if attempt:
                 await _follow_attempt(options, client, watch, attempt, tail, Printer(None))
@@ -171,34 +173,34 @@ async def follow_task(
             each part of the output is printed only once, even if the task runs several times.
     """
     if transcript is not None:
-        transcript.skipped = streams_in_files(watch.task)
+        transcript.skipped = redirected_streams(watch.task)
     shown = 0
     if tail is not None:
         shown = max((one.number for one in watch.task.attempts if not one.reserved), default=1) - 1
     while True:
-        task = await _until_begun(options, client, watch, shown)
+        task = await _wait_for_attempt(options, client, watch, shown)
         attempt = _next_attempt(task, shown)
         if attempt is None:
             return task
-        if again := _again(watch.attempt(shown), attempt):
+        if again := _describe_rerun(watch.attempt(shown), attempt):
             output.say(options, f"{task.task_id}: {again}")
         if transcript is not None:
             # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
-            await asyncio.get_running_loop().run_in_executor(_PRINTING, transcript.begin_attempt)
+            await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
         shown = attempt.number
         try:
             await _follow_attempt(options, client, watch, shown, tail, Printer(transcript))
         except BaseException:  # includes the cancellation after a signal or a closed pipe
             if transcript is not None:
-                await _release(client, task.task_id, shown)
+                await _release_output(client, task.task_id, shown)
             raise
         tail = None
 
 
-async def _release(client: AsyncClient, task_id: str, attempt: int) -> None:
+async def _release_output(client: AsyncClient, task_id: str, attempt: int) -> None:
     """Let the program go on without this command. If the node cannot be told, it notices this later."""
     with contextlib.suppress(errors.RaftdError, TimeoutError):
-        async with asyncio.timeout(_RELEASE_S):
+        async with asyncio.timeout(_RELEASE_TIMEOUT_S):
             await client.release_output(task_id, attempt)
 
 
@@ -206,7 +208,7 @@ def _next_attempt(task: Task, shown: int) -> Attempt | None:
     return next((one for one in task.attempts if one.number > shown and not one.reserved), None)
 
 
-def _again(last: Attempt | None, attempt: Attempt) -> str:
+def _describe_rerun(last: Attempt | None, attempt: Attempt) -> str:
     """Return why a task runs again, and where; empty if no earlier attempt has run."""
     if last is None or last.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
         return ""
@@ -215,7 +217,9 @@ def _again(last: Attempt | None, attempt: Attempt) -> str:
     return f"attempt {last.number} {last.outcome}, so it runs again on {attempt.node}"
 
 
-async def _until_begun(options: GlobalOptions, client: AsyncClient, watch: TaskWatch, shown: int) -> Task:
+async def _wait_for_attempt(
+    options: GlobalOptions, client: AsyncClient, watch: TaskWatch, shown: int
+) -> Task:
     """Wait until a new attempt has started, or the task has ended. Return the task.
 
     Args:
@@ -226,14 +230,14 @@ async def _until_begun(options: GlobalOptions, client: AsyncClient, watch: TaskW
         return task.state.terminal or _next_attempt(task, shown) is not None
 
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_WAITING_S):
-            return await watch.until(begun)
+        async with asyncio.timeout(_PENDING_NOTICE_DELAY_S):
+            return await watch.wait_until(begun)
     task_id = watch.task.task_id
-    with contextlib.suppress(errors.Unavailable):  # `watching` reports a lost connection
+    with contextlib.suppress(errors.Unavailable):  # `watch_task` reports a lost connection
         explanation = await client.explain(task_id)
         if not begun(explanation.task):
-            await say_why_waiting(options, client, explanation)
-    return await watch.until(begun)
+            await report_pending(options, client, explanation)
+    return await watch.wait_until(begun)
 
 
 async def _follow_attempt(
@@ -248,7 +252,7 @@ async def _follow_attempt(
     ends = [asyncio.create_task(_print_attempt(options, client, watch, number, tail, printer))]
     if watch.outcome(number) is AttemptOutcome.RUNNING:
         # The client would try for a long time to read the rest of the output from a lost node.
-        ends.append(asyncio.create_task(watch.until_lost(number)))
+        ends.append(asyncio.create_task(watch.wait_lost(number)))
     try:
         done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for one in done:
@@ -276,7 +280,7 @@ async def _print_attempt(
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
     consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
-    pause, lost_at_s = ExponentialBackoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), None
+    pause, lost_at_s = ExponentialBackoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), None
 
     def on_interruption(_: str) -> None:
         nonlocal lost_at_s
@@ -285,7 +289,7 @@ async def _print_attempt(
             lost_at_s = time.monotonic()
             output.say(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
         has_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
-        if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_S:
+        if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
             raise errors.LogsGone(f"{node} has the rest, but does not answer")
 
     while True:
@@ -304,13 +308,13 @@ async def _print_attempt(
             missing = error.message  # perhaps the attempt has not begun yet
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause.next_delay()):
-                await watch.until_ended(number)
+                await watch.wait_finished(number)
         # If the attempt has ended after a request that failed, its output may be there now. So ask again.
         if had_ended or (not missing and watch.outcome(number) is not AttemptOutcome.RUNNING):
             break
     attempt = watch.attempt(number)
     if missing and attempt is not None and attempt.started_at_ms is not None:
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
-            transcript.miss(missing)
+            transcript.mark_incomplete(missing)
         else:
             output.say(options, f"the rest of the output cannot be read: {missing}")

@@ -20,7 +20,7 @@ from raftd.base import cron
 from raftd.errors import RaftdError
 
 
-def submitted_text(accepted: Accepted) -> str:
+def format_submitted(accepted: Accepted) -> str:
     """Return the ids that a submission got: ``submitted t3``, or ``submitted j1: 20 tasks, t1 to t20``."""
     if not accepted.job_id:
         return f"submitted {accepted.task_id}"
@@ -29,7 +29,7 @@ def submitted_text(accepted: Accepted) -> str:
     return f"submitted {accepted.job_id}: {tasks}"
 
 
-def after_submission(error: RaftdError | OSError, ident: str) -> CliError:
+def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     """Return the error for a failure after a successful submission.
 
     The error names the task or job, so that the user waits for it and does not submit it again.
@@ -42,7 +42,9 @@ def after_submission(error: RaftdError | OSError, ident: str) -> CliError:
     return CliError(message, error.try_ or wait, error.exit_code)
 
 
-def timed_out(ident: str, timeout_s: float | None, *, others: int = 0, follows: bool = True) -> WaitTimedOut:
+def timeout_error(
+    ident: str, timeout_s: float | None, *, others: int = 0, follows: bool = True
+) -> WaitTimedOut:
     """Return the error for a task or job that has not ended within ``--timeout``.
 
     Args:
@@ -54,7 +56,7 @@ def timed_out(ident: str, timeout_s: float | None, *, others: int = 0, follows: 
     return WaitTimedOut(f"timed out after {timeout_s:g} s; {left} still in the cluster", again)
 
 
-def say_continues(options: GlobalOptions, ids: Sequence[str]) -> None:
+def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
     """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
     if not ids:
         return
@@ -76,7 +78,7 @@ def warn_evicted(job: Job) -> None:
         output.print_error(f"warning: {job.job_id}: {views.tasks.format_eviction(job)}")
 
 
-def note_dates(options: GlobalOptions, submitted: Iterable[tuple[Submission, str]]) -> None:
+def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submission, str]]) -> None:
     """Print the zone and the next three dates of each schedule among the submitted tasks."""
     for submission, task_id in submitted:
         if submission.cron:
@@ -86,12 +88,12 @@ def note_dates(options: GlobalOptions, submitted: Iterable[tuple[Submission, str
             output.say(options, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
 
 
-EXPLAIN_S = 1.0
-MAX_EXPLAINED = 5
-_DIVIDED = "the nodes of a local cluster divide the machine; for one node with all of it: raftctl cluster up -n 1 NAME"
+EXPLAIN_TIMEOUT_S = 1.0
+MAX_EXPLANATIONS = 5
+_RESOURCE_SPLIT_HINT = "the nodes of a local cluster divide the machine; for one node with all of it: raftctl cluster up -n 1 NAME"
 
 
-async def note_problems(
+async def warn_unschedulable(
     options: GlobalOptions,
     client: AsyncClient,
     submitted: Iterable[tuple[Submission, str]],
@@ -100,7 +102,7 @@ async def note_problems(
 ) -> None:
     """Print a note for each submitted task that no node can run, that is paused, or that was cancelled at once.
 
-    For example, a task is cancelled at once if it depends on a task that has failed. Check at most ``MAX_EXPLAINED``
+    For example, a task is cancelled at once if it depends on a task that has failed. Check at most ``MAX_EXPLANATIONS``
     tasks, and only one of several with the same needs and dependencies. If the cluster does not answer soon, print
     nothing: the tasks were accepted in any case.
 
@@ -119,8 +121,8 @@ async def note_problems(
         )
         needs.setdefault(wanted, task_id)
     try:
-        async with asyncio.timeout(EXPLAIN_S):
-            found = [await client.explain(task_id) for task_id in list(needs.values())[:MAX_EXPLAINED]]
+        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
+            found = [await client.explain(task_id) for task_id in list(needs.values())[:MAX_EXPLANATIONS]]
     except (RaftdError, TimeoutError):
         return
     for explanation in found:
@@ -129,10 +131,10 @@ async def note_problems(
         elif explanation.task.paused or (
             explanation.nodes and not any(one.fits for one in explanation.nodes)
         ):
-            await say_why_waiting(options, client, explanation, "note: ")
+            await report_pending(options, client, explanation, "note: ")
 
 
-async def say_why_waiting(
+async def report_pending(
     options: GlobalOptions, client: AsyncClient, found: Explanation, start: str = ""
 ) -> None:
     """Print why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
@@ -143,11 +145,11 @@ async def say_why_waiting(
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
-        async with asyncio.timeout(EXPLAIN_S):
+        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
             nodes = [node for node in (await client.status()).nodes if node.health == "up"]
     too_large = resources.explain_oversize(found.task, nodes)
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
     why = f" ({printable(too_large or ', '.join(common))})" if too_large or common else ""
     output.say(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
-        output.say(options, f"note: {_DIVIDED}")
+        output.say(options, f"note: {_RESOURCE_SPLIT_HINT}")

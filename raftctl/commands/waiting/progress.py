@@ -25,46 +25,46 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 
-LOOK_EVERY_S = 0.5
-LONGEST_LOOK_S = 30.0
+POLL_INTERVAL_S = 0.5
+MAX_POLL_INTERVAL_S = 30.0
 """Without a terminal, the time between two checks for a pause doubles up to this."""
-MAX_CHECKED = 100
+MAX_PAUSE_CHECKS = 100
 """Only this many of the unfinished tasks and jobs are checked for a pause."""
 
-Look = Callable[[], Awaitable["RenderableType"]]
+ProgressPoller = Callable[[], Awaitable["RenderableType"]]
 """Asks the cluster, and returns the line to show."""
 
 
 @asynccontextmanager
-async def showing_progress(
+async def show_progress(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
     """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `ended`."""
     with output.live_line(options) as show:
         if show is None:
-            async with alongside(_note_pause(options, client, ids, ended)):
+            async with alongside(_watch_for_pause(options, client, ids, ended)):
                 yield
             return
         is_one_task = len(ids) == 1 and not is_job(ids[0])
-        look = partial(_one_task, client, ids[0]) if is_one_task else _counter(client, ids, ended)
-        async with alongside(_keep_showing(look, show)):
+        look = partial(_poll_task, client, ids[0]) if is_one_task else _make_totals_poller(client, ids, ended)
+        async with alongside(_refresh_loop(look, show)):
             yield
 
 
-async def _note_pause(
+async def _watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
 ) -> None:
     """Say once if the work is paused, because the wait would otherwise go on for ever without a word."""
-    delay_s = LOOK_EVERY_S
+    delay_s = POLL_INTERVAL_S
     while True:
-        await asyncio.sleep(delay_s := min(2 * delay_s, LONGEST_LOOK_S))
+        await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
         with suppress(RaftdError):  # the wait itself gets the same error, and handles it
-            if ident := await _first_paused(client, [one for one in ids if one not in ended]):
-                await say_paused(options, client, ident)
+            if ident := await _find_paused(client, [one for one in ids if one not in ended]):
+                await warn_paused(options, client, ident)
                 return
 
 
-async def say_paused(options: GlobalOptions, client: AsyncClient, ident: str) -> None:
+async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -> None:
     """Say that a task or job is paused, and how to resume it."""
     paused: set[str] = set()
     # Resuming a job does not reach the tasks that it reuses, so name their own jobs.
@@ -75,18 +75,20 @@ async def say_paused(options: GlobalOptions, client: AsyncClient, ident: str) ->
     output.say(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
 
 
-async def _first_paused(client: AsyncClient, ids: Sequence[str]) -> str:
+async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
     """Return one of these tasks and jobs that is paused; empty if there is none."""
-    for job_id in filter(is_job, ids[:MAX_CHECKED]):
+    for job_id in filter(is_job, ids[:MAX_PAUSE_CHECKS]):
         if (await client.job(job_id)).paused:
             return job_id
     tasks = client.tasks(
-        task_ids=[one for one in ids[:MAX_CHECKED] if not is_job(one)], states=[TaskState.PENDING]
+        task_ids=[one for one in ids[:MAX_PAUSE_CHECKS] if not is_job(one)], states=[TaskState.PENDING]
     )
     return min([task.task_id async for task in tasks if task.paused], default="")
 
 
-def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]) -> Look:
+def _make_totals_poller(
+    client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+) -> ProgressPoller:
     """Return a function that asks how far the tasks and jobs are: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
     task_ids = {ident for ident in ids if not is_job(ident)}
     line: TaskProgress | None = None  # it remembers earlier counts, to estimate the time that is left
@@ -96,7 +98,7 @@ def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task |
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
         status = await client.status(recent_count=0) if task_ids else None
         rows = status.executing if status else ()
-        paused = status and status.paused and await _first_paused(client, sorted(task_ids - ended.keys()))
+        paused = status and status.paused and await _find_paused(client, sorted(task_ids - ended.keys()))
         running = {row.task_id for row in rows} & task_ids - ended.keys()
         tasks = [one for one in ended.values() if isinstance(one, Task) and one.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
@@ -112,7 +114,7 @@ def _counter(client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task |
     return look
 
 
-async def _one_task(client: AsyncClient, task_id: str) -> RenderableType:
+async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     """Return what a task does: ``t7 ━━━━╸──── 45%, n3, 12 s``, or why it does not run."""
     from rich.text import Text
 
@@ -129,7 +131,7 @@ async def _one_task(client: AsyncClient, task_id: str) -> RenderableType:
     return line.append(f", {row.message}" if row.message else "")
 
 
-async def _keep_showing(look: Look, show: Callable[[RenderableType], None]) -> None:
+async def _refresh_loop(look: ProgressPoller, show: Callable[[RenderableType], None]) -> None:
     from rich.text import Text
 
     since_s = time.monotonic()
@@ -142,4 +144,4 @@ async def _keep_showing(look: Look, show: Callable[[RenderableType], None]) -> N
             show(Text(silent, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
             return  # stop updating the progress; the command gets the same error, and reports it
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

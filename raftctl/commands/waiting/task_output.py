@@ -22,9 +22,9 @@ from raftctl.client.reads.selectors import last_run
 from raftctl.client.reads.task_output import stdout_in_record
 from raftctl.client.wire import refuse_hidden
 from raftctl.commands.waiting.bulk_read import read_each
-from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import warn_evicted
-from raftctl.commands.waiting.transcript import streams_in_files
+from raftctl.commands.waiting.transcript import redirected_streams
 from raftctl.errors import CliError
 from raftd.errors import LogsGone, RaftdError
 
@@ -33,26 +33,26 @@ class LogWriter:
     """Writes a task's output to stdout and stderr. If a part of the output is missing, a message on stderr says so."""
 
     def __init__(self) -> None:
-        self._in_line = False
+        self._mid_line = False
 
     def write(self, chunk: LogChunk) -> None:
         """Write a part of the output. If the node did not keep this part, print how large it was."""
         if chunk.left_out_bytes:
             # Write this to stderr, because a program may read stdout.
-            line_end = "\n" if self._in_line else ""
+            line_end = "\n" if self._mid_line else ""
             output.print_error(
                 f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
             )
-            self._in_line = False
+            self._mid_line = False
             return
         output.write_output(chunk.data, stderr=chunk.stream is OutputStream.STDERR)
-        self._in_line = not chunk.data.endswith(b"\n")
+        self._mid_line = not chunk.data.endswith(b"\n")
 
     def end_line(self) -> None:
         """On a terminal, begin a new line if the output has ended in the middle of one."""
-        if self._in_line and sys.stdout.isatty():
+        if self._mid_line and sys.stdout.isatty():
             output.write_output(b"\n")
-        self._in_line = False
+        self._mid_line = False
 
 
 def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
@@ -71,7 +71,7 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
     return list(chunks)
 
 
-async def with_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
+async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
     """Return these ids, with the last run in the place of each schedule. Raises NotFound if one has had no run."""
     runs = {}
     # A stale read, because output can be read while the cluster has no leader.
@@ -107,7 +107,7 @@ def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: s
     return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
 
 
-def _with_output(
+def _read_outputs(
     client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skips_files: bool = False
 ) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
     """Yield each task in turn with its output, or with the reason why that cannot be read.
@@ -117,7 +117,7 @@ def _with_output(
     """
 
     async def read(task: Task) -> list[LogChunk] | RaftdError:
-        skipped = streams_in_files(task) if skips_files else set()
+        skipped = redirected_streams(task) if skips_files else set()
         if not task.attempts or (not attempt and task.attempts[-1].silent) or skipped == set(OutputStream):
             return []
         try:
@@ -129,7 +129,7 @@ def _with_output(
     return read_each(tasks, read)
 
 
-async def print_several(
+async def print_outputs(
     options: GlobalOptions,
     client: AsyncClient,
     ids: Sequence[str],
@@ -151,9 +151,9 @@ async def print_several(
         reasons = Counter[tuple[TaskState, str]]()
         wanted = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
         shown = [task for task in wanted if not _is_repeated(task, reasons)]
-        async for task, found in _with_output(client, shown, attempt):
+        async for task, found in _read_outputs(client, shown, attempt):
             is_empty = False
-            _print_with_reason(options, task, found, attempt, tail)
+            _print_task(options, task, found, attempt, tail)
         if left_out := reasons.total() - len(reasons):
             text = f"{count_of(left_out, 'more task')} ended in the same way without running"
             output.say(options, f"{text}; to see all: raftctl task list --job {ident}")
@@ -172,7 +172,7 @@ def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
     return reasons[task.state, task.reason] > 1
 
 
-def _print_with_reason(
+def _print_task(
     options: GlobalOptions,
     task: Task,
     found: Sequence[LogChunk] | RaftdError,
@@ -205,12 +205,12 @@ def _print_with_reason(
     return is_complete
 
 
-async def print_when_ended(
+async def print_as_completed(
     options: GlobalOptions,
     client: AsyncClient,
     task_ids: Sequence[str],
     job_id: str,
-    downloads: Downloads | None,
+    downloads: Downloader | None,
 ) -> tuple[list[Task], list[str]]:
     """Print the output of each task when it ends, and fetch its files, until all have ended.
 
@@ -230,10 +230,10 @@ async def print_when_ended(
             waiting = [await ended.get(), *(ended.get_nowait() for _ in range(ended.qsize()))]
             is_over = waiting[-1] is None
             shown = [task for task in waiting if task is not None and not _is_repeated(task, reasons)]
-            async for task, found in _with_output(client, shown, skips_files=True):
+            async for task, found in _read_outputs(client, shown, skips_files=True):
                 if downloads is not None:
                     await downloads.fetch(task)
-                is_complete = _print_with_reason(options, task, found, skipped=streams_in_files(task))
+                is_complete = _print_task(options, task, found, skipped=redirected_streams(task))
                 if not is_complete and task.state is TaskState.SUCCEEDED:
                     incomplete.append(task.task_id)
 
@@ -244,7 +244,7 @@ async def print_when_ended(
     return tasks, incomplete
 
 
-def refuse_incomplete(task_ids: Sequence[str]) -> None:
+def raise_if_incomplete(task_ids: Sequence[str]) -> None:
     """Raise CliError if there are tasks whose stdout was not printed completely."""
     if task_ids:
         first, *others = task_ids

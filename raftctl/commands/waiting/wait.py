@@ -16,36 +16,36 @@ from raftctl.cli.selectors import note_meanings
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
-from raftctl.commands.waiting.bulk_read import refuse_missing
-from raftctl.commands.waiting.downloads import Downloads
-from raftctl.commands.waiting.follow import follow_task, transcript_of, watching
+from raftctl.commands.waiting.bulk_read import raise_if_missing
+from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
-    after_submission,
-    note_problems,
-    say_continues,
-    timed_out,
+    post_submit_error,
+    report_detached,
+    timeout_error,
     warn_evicted,
+    warn_unschedulable,
 )
-from raftctl.commands.waiting.progress import showing_progress
-from raftctl.commands.waiting.task_output import print_when_ended, refuse_incomplete
+from raftctl.commands.waiting.progress import show_progress
+from raftctl.commands.waiting.task_output import print_as_completed, raise_if_incomplete
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
-JOBS_AT_ONCE = 16
+MAX_CONCURRENT_WATCHES = 16
 """How many jobs are watched at the same time. Each needs a stream of its own."""
 
 MAX_FAILURES = 10_000
 """How many failed tasks of a job are read at most, to keep the answer fast."""
 
 
-async def wait_for_named(
+async def wait_for_selectors(
     options: GlobalOptions, client: AsyncClient, found: Sequence[selectors.Resolution]
 ) -> list[Task | Job]:
     """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
     note_meanings(options, found)
     for meant in found:
         if meant.name:
-            await _note_older_failure(options, client, meant)
+            await _warn_older_failure(options, client, meant)
     awaited = selectors.Awaited(client, found)
     ended = {
         selectors.id_of(one): one
@@ -54,7 +54,7 @@ async def wait_for_named(
     return [ended[ident] for ident in awaited.counted]
 
 
-async def _note_older_failure(
+async def _warn_older_failure(
     options: GlobalOptions, client: AsyncClient, meant: selectors.Resolution
 ) -> None:
     failed = client.tasks(
@@ -85,7 +85,7 @@ async def wait_for(
     follow: bool = False,
     cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
-    downloads: Downloads | None = None,
+    downloads: Downloader | None = None,
     more: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
     """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
@@ -94,7 +94,7 @@ async def wait_for(
         follow: print the output of the tasks, and the summary on stderr. `ids` must then have one id. If this is a
             task, it must have been submitted with `complete_output`.
         cancel: cancel the work after Ctrl-C, and if the program that reads stdout ends. Otherwise, it continues.
-        submitted: if this command has submitted the work, its tasks, as for `note_problems`. An error then says that
+        submitted: if this command has submitted the work, its tasks, as for `warn_unschedulable`. An error then says that
             the work was submitted.
         downloads: with `follow`, it fetches the files of each task of a job when the task has ended.
         more: returns further ids to wait for. It is called whenever all have ended, until it returns none.
@@ -111,7 +111,7 @@ async def wait_for(
     timeout_s = options.given_timeout_s
     try:
         if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
-            await note_problems(options, client, submitted, waits=True)
+            await warn_unschedulable(options, client, submitted, waits=True)
         async with asyncio.timeout(timeout_s):
             await (
                 _follow(options, client, ids, ended, downloads)
@@ -123,20 +123,20 @@ async def wait_for(
                 await _watch(options, client, new, ended)
     except TimeoutError:
         first, *others = left() or ids or ["the work"]
-        raise timed_out(first, timeout_s, others=len(others), follows=follow) from None
+        raise timeout_error(first, timeout_s, others=len(others), follows=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
         if cancel:
             await _cancel(options, client, left())
         elif isinstance(reason, asyncio.CancelledError):
-            say_continues(options, left())
+            report_detached(options, left())
         raise
     except (RaftdError, OSError) as error:
         if not submitted or not left():
             raise
         if len(ids) == 1:
-            raise after_submission(error, ids[0]) from error
-        say_continues(options, left())
+            raise post_submit_error(error, ids[0]) from error
+        report_detached(options, left())
         raise
     return [ended[ident] for ident in ids]
 
@@ -146,7 +146,7 @@ async def _watch(
 ) -> None:
     """Wait for tasks and jobs. When one of them ends, add it to `ended` and print its summary."""
     is_silent = options.machine or options.quiet
-    streams = asyncio.Semaphore(JOBS_AT_ONCE)
+    streams = asyncio.Semaphore(MAX_CONCURRENT_WATCHES)
 
     def end_task(task: Task) -> None:
         ended[task.task_id] = task
@@ -160,7 +160,7 @@ async def _watch(
             await _summarize(options, client, job, output.show)
         warn_evicted(job)
 
-    async with showing_progress(options, client, ids, ended), task_group() as watches:
+    async with show_progress(options, client, ids, ended), task_group() as watches:
         for ident in ids:
             if is_job(ident):
                 watches.create_task(watch_job(ident))
@@ -177,25 +177,25 @@ async def _follow(
     client: AsyncClient,
     ids: Sequence[str],
     ended: dict[str, Task | Job],
-    downloads: Downloads | None,
+    downloads: Downloader | None,
 ) -> None:
     """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
     [ident] = ids
     if not is_job(ident):
-        with transcript_of(options, ident) as transcript:
-            async with watching(options, client, ident) as watch:
+        with open_transcript(options, ident) as transcript:
+            async with watch_task(options, client, ident) as watch:
                 ended[ident] = task = await follow_task(options, client, watch, transcript=transcript)
-            transcript.check_end(task)
+            transcript.check_complete(task)
         output.say(options, views.tasks.format_outcome(task))
         return
-    async with showing_progress(options, client, ids, ended):
+    async with show_progress(options, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
-        printed, incomplete = await print_when_ended(options, client, task_ids, ident, downloads)
+        printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
     await _summarize(options, client, job, partial(output.say, options))
-    refuse_incomplete(incomplete)
+    raise_if_incomplete(incomplete)
     if job.succeeded == job.total:
-        refuse_missing(task_ids, printed)
+        raise_if_missing(task_ids, printed)
     elif len(printed) < len(task_ids):  # the failure decides the exit code
         warn_evicted(job)
 
@@ -208,7 +208,7 @@ async def _summarize(
     show(f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count))
     failures = []
     try:
-        failures = await failures_of(client, job)
+        failures = await fetch_failures(client, job)
         for line in views.failures.format_groups(failures):
             show(line)
     except RaftdError as error:  # the job has ended in any case
@@ -225,14 +225,14 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
     try:
         replies = await client.cancel(*ids)
     except (RaftdError, asyncio.CancelledError):
-        say_continues(options, ids)
+        report_detached(options, ids)
         raise
     for reply in replies:
         again = f"to run them again: raftctl retry {reply.id} --failed"
         output.say(options, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
 
 
-async def failures_of(client: AsyncClient, job: Job) -> list[FailureGroup]:
+async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
     """Return the failed tasks of a job, grouped by their reasons."""
     if not job.failed:
         return []

@@ -151,22 +151,22 @@ class Round:
         count = max(count, math.ceil(LEAST_COUNT * self._duration_s))
         while True:
             count_cpu = await self._cpu_meter(name)
-            rate = await timing.burst(burst, count)
+            rate = await timing.measure_burst(burst, count)
             if count / rate >= self._duration_s:
                 count_cpu(count)
                 return rate
             count = min(MOST_GROWTH * count, math.ceil(1.4 * self._duration_s * rate))
 
     async def _one_at_a_time_ms(self, name: str, action: timing.Action) -> float:
-        await timing.one_at_a_time(action, self._duration_s / 4)
+        await timing.measure_latency(action, self._duration_s / 4)
         count_cpu = await self._cpu_meter(name)
-        times_ms = await timing.one_at_a_time(action, self._duration_s)
+        times_ms = await timing.measure_latency(action, self._duration_s)
         count_cpu(len(times_ms))
         return median(times_ms)
 
     async def _at_once(self, name: str, action: timing.Action, callers: int) -> float:
         count_cpu, began_s = await self._cpu_meter(name), time.monotonic()
-        rate = await timing.at_once(action, callers, 2 * self._duration_s)
+        rate = await timing.measure_throughput(action, callers, 2 * self._duration_s)
         count_cpu(rate * (time.monotonic() - began_s))
         return rate
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftctl.commands.bench import measurements, timing
-from raftctl.commands.bench.measurements import Conditions, Figure, Measurement, Workbench, findings
+from raftctl.commands.bench.measurements import Baseline, BenchResult, Measurement, Workbench, diagnose
 from raftd.errors import ExitCode
 from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.conftest import client_of
@@ -20,8 +20,8 @@ from tests.raftctl.harness.functions import Functions
 def slots(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Functions]:
     """Slots that run the tasks of the benchmark. In these tests, the benchmark submits only a few."""
     monkeypatch.setattr(measurements, "ROUND_S", 0.0)
-    monkeypatch.setattr(measurements, "BURST", 5)
-    monkeypatch.setattr(measurements, "CALLERS", 3)
+    monkeypatch.setattr(measurements, "BURST_SIZE", 5)
+    monkeypatch.setattr(measurements, "CONCURRENCY", 3)
     with Functions(cluster) as made:
         yield made
 
@@ -78,8 +78,8 @@ async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots
     async with client_of(cluster) as client:
         unfinished = asyncio.Event()
 
-        async def round_(bench: Workbench, figure: Figure) -> None:
-            submitting = asyncio.gather(*(bench.store() for _ in range(5)))
+        async def round_(bench: Workbench, figure: BenchResult) -> None:
+            submitting = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
             await asyncio.sleep(0)
             submitting.cancel()
             unfinished.set()
@@ -112,8 +112,8 @@ def test_unknown_measurements_are_refused(shell: Shell) -> None:
 def test_slow_disks_and_busy_machines_are_reported(
     fsync_ms: float, late_ms: float, load: float | None, codes: list[str]
 ) -> None:
-    found = Conditions({"n1": 0.4, "n2": fsync_ms, "n3": fsync_ms}, fsync_ms, late_ms, load)
-    said = findings(found, Figure(times_ms=[2.0]))
+    found = Baseline({"n1": 0.4, "n2": fsync_ms, "n3": fsync_ms}, fsync_ms, late_ms, load)
+    said = diagnose(found, BenchResult(times_ms=[2.0]))
     assert [one.code for one in said] == codes
     waits_for_disk = "waits for the disk" in said[-1].message
     assert waits_for_disk == (fsync_ms > 1)

@@ -17,8 +17,8 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
 from raftctl.commands.waiting import follow as _following
-from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, transcript_of
-from raftctl.commands.waiting.transcript import OutputDiffers, Transcript
+from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
+from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
 from tests.raftctl.views.samples import attempt, task
 from tests.threads import BLOCKED_S
 
@@ -65,9 +65,9 @@ def ended(*earlier: Attempt) -> Task:
 
 async def follow(client: Any) -> Task:
     """Print the output of the task, and return its last record."""
-    with transcript_of(GlobalOptions(), "t1") as transcript:
+    with open_transcript(GlobalOptions(), "t1") as transcript:
         last = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
-        transcript.check_end(last)
+        transcript.check_complete(last)
         return last
 
 
@@ -92,7 +92,7 @@ async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     lost = attempt(1, "n2", LOST)
     answers = [(b"one", running()), (None, running(lost)), (b"two", running(lost)), (b"two!", ended(lost))]
-    with pytest.raises(OutputDiffers, match="t1 succeeded"):
+    with pytest.raises(OutputMismatch, match="t1 succeeded"):
         await follow(ClientWithOutput(*answers))
     assert capfdbinary.readouterr().out == b"one"
 
@@ -100,8 +100,8 @@ async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
 async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_following, "_LOST_NODE_S", 0.02)
-    with pytest.raises(OutputDiffers, match=r"t1 succeeded.*n3 has the rest"):
+    monkeypatch.setattr(_following, "_LOST_NODE_TIMEOUT_S", 0.02)
+    with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
         await follow(ClientWithOutput((None, ended()), (None, ended())))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
@@ -151,12 +151,12 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
             super().begin_attempt()
             restarted.set()
 
-        def take(self, chunk: LogChunk) -> LogChunk | None:
+        def feed(self, chunk: LogChunk) -> LogChunk | None:
             if chunk.attempt == 1:
                 restarted.clear()
                 loop.call_soon_threadsafe(client.watch.update, running(lost))
                 restarted.wait(4 * BLOCKED_S)
-            return super().take(chunk)
+            return super().feed(chunk)
 
     transcript = SlowTranscript("t1", print, is_terminal=False)
     await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
@@ -165,7 +165,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
 
 async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
     gone = errors.LogsGone("no node has the output")
-    with pytest.raises(OutputDiffers, match=r"t1 succeeded.*no node has the output"):
+    with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
         await follow(ClientWithOutput((gone, ended()), (gone, ended())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     withdrawn = task(1, TaskState.CANCELLED, never_started)

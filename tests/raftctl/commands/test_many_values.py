@@ -151,7 +151,7 @@ def test_cancel_all_cancels_what_runs_last(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among the others, the newest is first: it may wait for the end of an older one."""
-    monkeypatch.setattr(bulk, "_TOGETHER", 1)
+    monkeypatch.setattr(bulk, "_CANCEL_BATCH_SIZE", 1)
     for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
         shell("submit", "noop", *words)
     cluster.start("t1")

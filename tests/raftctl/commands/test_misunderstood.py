@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.commands.submit.common_mistakes import note_terminal
+from raftctl.commands.submit.common_mistakes import warn_interactive
 from raftctl.discovery.target import check_cluster_name
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
@@ -47,9 +47,9 @@ def test_a_variable_before_the_program_is_an_option(shell: Shell) -> None:
 
 def test_a_program_that_needs_a_terminal_is_explained(capsys: pytest.CaptureFixture[str]) -> None:
     asked = GlobalOptions(("run", "bash"))
-    note_terminal(asked, ["bash", "build.sh"])
+    warn_interactive(asked, ["bash", "build.sh"])
     assert capsys.readouterr().err == ""
-    note_terminal(asked, ["bash"])
+    warn_interactive(asked, ["bash"])
     assert capsys.readouterr().err == "note: bash gets no input, because tasks have no terminal\n"
 
 

@@ -15,7 +15,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.commands.submit.resume import resume
-from raftctl.commands.waiting.downloads import Downloads
+from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, pack
@@ -150,7 +150,7 @@ def test_an_interrupted_download_says_how_to_get_the_files(
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
             fetching = asyncio.create_task(
-                Downloads(GlobalOptions(), client, ".", None).fetch(await client.task("t1"))
+                Downloader(GlobalOptions(), client, ".", None).fetch(await client.task("t1"))
             )
             asyncio.get_running_loop().call_soon(fetching.cancel)
             await asyncio.wait([fetching])

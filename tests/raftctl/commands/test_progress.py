@@ -17,20 +17,20 @@ async def test_the_line_of_a_running_task_has_its_node_and_its_progress(cluster:
     cluster.submit()
     cluster.start("t1")
     async with client_of(cluster, TIMEOUT_S) as client:
-        assert str(await progress._one_task(client, "t1")).startswith("t1 runs on n1, ")
+        assert str(await progress._poll_task(client, "t1")).startswith("t1 runs on n1, ")
         cluster.nodes["n1"].lies["Status"] = lambda status: setattr(status.executing[0], "progress", 0.5)
-        assert re.match("t1 .* 50%, n1, ", str(await progress._one_task(client, "t1")))
+        assert re.match("t1 .* 50%, n1, ", str(await progress._poll_task(client, "t1")))
 
 
 async def test_the_line_reports_an_outage_and_ends_at_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "LOOK_EVERY_S", 0)
+    monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0)
     failures = [errors.NoLeader("no node leads"), errors.TaskNotFound("t1 was deleted")]
     shown: list[object] = []
 
     async def look() -> str:
         raise failures.pop(0)
 
-    await progress._keep_showing(look, shown.append)
+    await progress._refresh_loop(look, shown.append)
     (line,) = shown
     assert re.fullmatch("no answer for .*: no node leads", str(line))
 
@@ -40,10 +40,10 @@ async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(
 ) -> None:
     cluster.submit()
     with pytest.MonkeyPatch.context() as patch:  # undo this before the cluster undoes its own change
-        patch.setattr(follow, "_WAITING_S", 0)
+        patch.setattr(follow, "_PENDING_NOTICE_DELAY_S", 0)
         async with client_of(cluster, TIMEOUT_S) as client:
             watch = follow.TaskWatch(await client.task("t1"))
-            waiting = asyncio.create_task(follow._until_begun(GlobalOptions(), client, watch, 0))
+            waiting = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
             cluster.start("t1")
             watch.update(await client.task("t1"))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.commands.render.differences import differences
+from raftctl.commands.render.differences import find_differences
 from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -33,7 +33,7 @@ def written(directory: Path, old: str = "", new: str = "") -> Path:
 
 
 def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path) -> None:
-    assert differences(read_bundle(make_bundle(written(tmp_path)))) == []
+    assert find_differences(read_bundle(make_bundle(written(tmp_path)))) == []
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path)
     ],
 )
 def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, named: str) -> None:
-    [line] = differences(read_bundle(make_bundle(written(tmp_path, old, new))))
+    [line] = find_differences(read_bundle(make_bundle(written(tmp_path, old, new))))
     assert named in line
 
 

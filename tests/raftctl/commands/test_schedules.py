@@ -93,7 +93,7 @@ def test_a_replacement_can_change_a_limit_that_no_other_task_has(
 
 
 def test_a_replacement_says_that_it_is_still_paused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftctl.commands.waiting.messages.EXPLAIN_S", 30)
+    monkeypatch.setattr("raftctl.commands.waiting.messages.EXPLAIN_TIMEOUT_S", 30)
     words = ("submit", "noop", "--name", "backup", "--cron", RARE, "--replace")
     shell(*words)
     shell("pause", "backup")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.models import ArrayRange
-from raftctl.commands.submit.shell_values import shell_words, words_like
+from raftctl.commands.submit.shell_values import build_comparable_argv, build_shell_argv
 from raftctl.errors import UsageError
 from raftd.scheduler.state.model import Value
 from raftd.scheduler.state.placeholders import fill
@@ -23,7 +23,7 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 def printed_by(shell: str, line: str, value: str) -> str:
     """Return what a command line prints on a node. If this machine does not have the shell, sh runs it."""
-    words: Sequence[str] = shell_words(line, ArrayRange.each({"n": [7], "": [value]}))
+    words: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
     words = [fill(word, 0, [Value("n", "7"), Value("", value)]) for word in words]
     words = with_shell(words, shell, os.environ["PATH"])
     return subprocess.run(words, capture_output=True, text=True, check=True).stdout
@@ -51,7 +51,7 @@ def test_the_shell_does_not_read_a_value_as_code(shell: str, line: str, printed:
 
 @pytest.mark.parametrize("value", ["7", "a b"])
 def test_a_variable_of_the_shell_can_have_the_name_of_a_value(value: str) -> None:
-    words = shell_words("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
+    words = build_shell_argv("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
     words = tuple(fill(word, 0, [Value("n", value)]) for word in words)
     assert subprocess.check_output(words, text=True) == value + " ${n}\n"
 
@@ -112,7 +112,7 @@ ATTACKS = [
 def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
     for line, (v, w) in itertools.product(LINES, ATTACKS):
         with suppress(UsageError):
-            words = shell_words(line, ArrayRange.each({"v": [v], "w": [w]}))
+            words = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
             filled = [fill(word, 0, [Value("v", v), Value("w", w)]) for word in words]
             command = with_shell(filled, shell, os.environ["PATH"])
             subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
@@ -129,17 +129,17 @@ def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
     ],
 )
 def test_a_value_is_refused_only_if_both_it_and_the_command_line_are_risky(line: str, value: str) -> None:
-    assert shell_words(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))[0] == "env"
+    assert build_shell_argv(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))[0] == "env"
 
 
 def test_a_refusal_names_the_value_and_the_syntax() -> None:
     with pytest.raises(UsageError, match=r"'\(id\)' of \{/\}.*'declare'"):
-        shell_words("declare -a x={/}", ArrayRange.each(["1", "a/(id)"]))
+        build_shell_argv("declare -a x={/}", ArrayRange.each(["1", "a/(id)"]))
 
 
 def test_the_name_of_a_column_cannot_put_a_value_into_the_command_line() -> None:
     with pytest.raises(UsageError):
-        shell_words("echo {a,{v}}", ArrayRange.each({"v": ["a b"], 'a,"${RAFTCTL_VALUE_1}"': ["$(id)"]}))
+        build_shell_argv("echo {a,{v}}", ArrayRange.each({"v": ["a b"], 'a,"${RAFTCTL_VALUE_1}"': ["$(id)"]}))
 
 
 def test_a_harmless_value_does_not_join_the_syntax_beside_it() -> None:
@@ -151,8 +151,12 @@ def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
 
 
 def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_line() -> None:
-    earlier = shell_words("cat {}", ArrayRange.each(["a b"]))
-    assert words_like("echo `cat {}`", ArrayRange.each(["a"]), earlier) == ("sh", "-c", "echo `cat {}`")
+    earlier = build_shell_argv("cat {}", ArrayRange.each(["a b"]))
+    assert build_comparable_argv("echo `cat {}`", ArrayRange.each(["a"]), earlier) == (
+        "sh",
+        "-c",
+        "echo `cat {}`",
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,16 +174,16 @@ def test_an_earlier_task_with_variables_does_not_make_resume_refuse_a_command_li
 )
 def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
     with pytest.raises(UsageError, match="cannot be put into a command line"):
-        shell_words(line, ArrayRange.each([VALUE]))
+        build_shell_argv(line, ArrayRange.each([VALUE]))
 
 
 def test_harmless_values_stay_in_the_command_line() -> None:
     for array in (None, ArrayRange(1, 3), ArrayRange.each(["a.png", "old/b-2.png"])):
-        assert shell_words("sort {} | uniq", array) == ("sh", "-c", "sort {} | uniq")
+        assert build_shell_argv("sort {} | uniq", array) == ("sh", "-c", "sort {} | uniq")
 
 
 @pytest.mark.parametrize(("value", "printed"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
 def test_each_part_of_a_value_is_one_word(value: str, printed: str) -> None:
-    words = shell_words("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
+    words = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
     filled = [fill(word, 0, [Value("", value)]) for word in words]
     assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed

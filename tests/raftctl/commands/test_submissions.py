@@ -19,7 +19,7 @@ from raftctl.errors import CliError, UsageError
 async def from_file(path: str) -> list[Submission] | Graph:
     """Read a file that names earlier work only by ids, which needs no client."""
     no_client: Any = None
-    return await submission_file.from_file(path, DependencyResolver(GlobalOptions(), no_client), None)
+    return await submission_file.load_submissions(path, DependencyResolver(GlobalOptions(), no_client), None)
 
 
 def written(path: Path, text: str) -> str:
@@ -159,7 +159,7 @@ async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, m
     ],
 )
 def test_the_indexes_of_an_array(text: str, expected: ArrayRange) -> None:
-    assert typed.array_range(text, 0) == expected
+    assert typed.parse_array(text, 0) == expected
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_the_indexes_of_an_array(text: str, expected: ArrayRange) -> None:
 )
 def test_other_text_is_refused_as_an_array(text: str) -> None:
     with pytest.raises(UsageError):
-        typed.array_range(text, 0)
+        typed.parse_array(text, 0)
 
 
 async def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:

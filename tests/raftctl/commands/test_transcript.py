@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftctl.client.models import LogChunk, OutputStream, TaskState
 from raftctl.commands.waiting import transcript as _transcript
-from raftctl.commands.waiting.transcript import OutputDiffers, Transcript
+from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
 from tests.raftctl.views.samples import task
 from tests.support import EFFORT
 
@@ -39,11 +39,11 @@ def print_attempts(
         for attempt in attempts:
             transcript.begin_attempt()
             for data in attempt:
-                new = transcript.take(chunk(data, stream))
+                new = transcript.feed(chunk(data, stream))
                 printed.append(b"" if new is None else new.data)
         try:
-            transcript.check_end(SUCCEEDED)
-        except OutputDiffers as error:
+            transcript.check_complete(SUCCEEDED)
+        except OutputMismatch as error:
             return b"".join(printed), error.message
     return b"".join(printed), ""
 
@@ -84,7 +84,7 @@ def test_people_get_a_different_output_from_its_beginning(stream: OutputStream, 
 
 
 def test_a_terminal_starts_again_if_too_much_was_shown_to_compare_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_transcript, "SHOWN_BYTES", 2)
+    monkeypatch.setattr(_transcript, "MAX_HISTORY_BYTES", 2)
     attempts = [[b"abc", b"d"], [b"abc", b"e", b"f"]]
     assert print_attempts(attempts, is_terminal=True) == (b"abcd|abcef", "")
 
@@ -101,21 +101,21 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
 def test_a_missing_part_of_stdout_is_an_error_and_one_of_stderr_is_not() -> None:
     transcript = Transcript("t1", print, is_terminal=False)
     missing = chunk(b"", STDERR, left_out_bytes=9)
-    assert transcript.take(missing) == missing
-    transcript.check_end(SUCCEEDED)
-    transcript.take(chunk(b"", left_out_bytes=9))
-    assert transcript.take(chunk(b"end")) is None
-    with pytest.raises(OutputDiffers, match=r"t1 failed.*not kept"):
-        transcript.check_end(FAILED)
+    assert transcript.feed(missing) == missing
+    transcript.check_complete(SUCCEEDED)
+    transcript.feed(chunk(b"", left_out_bytes=9))
+    assert transcript.feed(chunk(b"end")) is None
+    with pytest.raises(OutputMismatch, match=r"t1 failed.*not kept"):
+        transcript.check_complete(FAILED)
 
 
 def test_a_shorter_output_is_an_error_only_after_a_success() -> None:
     """If the program has failed, its own exit status says more."""
     with closing(Transcript("t1", print, is_terminal=False)) as transcript:
-        transcript.take(chunk(b"abc"))
+        transcript.feed(chunk(b"abc"))
         transcript.begin_attempt()
-        transcript.take(chunk(b"a"))
-        transcript.check_end(FAILED)
-        with pytest.raises(OutputDiffers, match="only the beginning"):
-            transcript.check_end(SUCCEEDED)
+        transcript.feed(chunk(b"a"))
+        transcript.check_complete(FAILED)
+        with pytest.raises(OutputMismatch, match="only the beginning"):
+            transcript.check_complete(SUCCEEDED)
     assert print_attempts([[b"abc"], [b"a"]], is_terminal=True) == (b"abc|", "")

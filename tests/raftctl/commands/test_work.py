@@ -22,7 +22,7 @@ from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
 from raftctl.client.models import Accepted, LogChunk, Submission
 from raftctl.commands.render import image
-from raftctl.commands.render.command import ending
+from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
@@ -377,7 +377,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
         "nodes": {"n1": 1},
     }
     line = "a.png: 4x2, 1 tile in 1.0s on 1 node; 1 tile rendered again after a node was lost"
-    assert ending(summary) == line
+    assert format_summary(summary) == line
 
 
 def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:

@@ -73,8 +73,8 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         patch.setattr("raftctl.commands.doctor.SLOW_FSYNC_MS", LONG_MS)
         # After two seconds, commands would add a column "LAST SEEN", or say what they are waiting for.
         patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
-        patch.setattr("raftctl.commands.submit.files._READING_S", LONG_MS / 1000)
-        patch.setattr("raftctl.commands.waiting.follow._WAITING_S", LONG_MS / 1000)
+        patch.setattr("raftctl.commands.submit.files._STDIN_NOTICE_DELAY_S", LONG_MS / 1000)
+        patch.setattr("raftctl.commands.waiting.follow._PENDING_NOTICE_DELAY_S", LONG_MS / 1000)
         yield
 
 
