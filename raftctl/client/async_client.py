@@ -25,9 +25,9 @@ from raftctl.client.blobs.files import FileTransfers, naming_task
 from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, CallDriver
-from raftctl.client.calls.futures import Future, completed, outcomes, settled
-from raftctl.client.calls.named_map import NamedMaps
-from raftctl.client.calls.requests import new_request_id, note_age
+from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
+from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
@@ -51,9 +51,9 @@ ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
 ChangeRequest = TypeVar("ChangeRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
 
-PAGE_COUNT = 500
-READS_AT_ONCE = 16
-PURGE_COUNT = 2_000  # how many records one request deletes at most
+PAGE_SIZE = 500
+MAX_CONCURRENT_READS = 16
+PURGE_BATCH_SIZE = 2_000  # how many records one request deletes at most
 
 
 @checked_methods(but="submit")  # it is called most often, and has its own check
@@ -83,7 +83,7 @@ class AsyncClient(Caller, FileTransfers):
         self._router = Router(endpoints)
         self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
         calls = CallDriver(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
-        maps = NamedMaps(calls, self._sender, self.tasks, self._note, max_in_flight)
+        maps = MapRegistry(calls, self._sender, self.tasks, self._note, max_in_flight)
         Caller.__init__(self, maps, ProgramSurroundings(endpoints.state, endpoints.cluster))
         FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
         self.admin = Administration(self._sender)
@@ -159,7 +159,7 @@ class AsyncClient(Caller, FileTransfers):
     async def _submit_many(
         self, submissions: Sequence[m.Submission], timeout_s: float | None
     ) -> list[m.Accepted | Exception]:
-        messages, invalid, blobs = requests.messages_of(submissions, self._surroundings)
+        messages, invalid, blobs = requests.encode_submissions(submissions, self._surroundings)
         try:
             if blobs:
                 await self._calls.shared_blobs.store(blobs)
@@ -204,7 +204,10 @@ class AsyncClient(Caller, FileTransfers):
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         answer = await self._sender.call(
-            lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda request: note_age(request.graph)
+            lambda s: s.scheduler.SubmitGraph,
+            request,
+            timeout_s,
+            lambda request: set_request_age(request.graph),
         )
         accepted = wire.accepted_or_raise(answer.reply)
         self._uploads.submitted(digest for task in graph.tasks for digest in task.submission.files.values())
@@ -238,7 +241,7 @@ class AsyncClient(Caller, FileTransfers):
         answer = await self._sender.call(
             lambda s: s.scheduler.Retry,
             pb.RetryRequest(items=[item]),
-            before_try=lambda request: note_age(request.items[0]),
+            before_try=lambda request: set_request_age(request.items[0]),
         )
         return self._note(wire.accepted_or_raise(answer.replies[0]))
 
@@ -253,7 +256,9 @@ class AsyncClient(Caller, FileTransfers):
             states: with `older_than_ms`, delete only tasks in these states.
         """
         task_ids = [ident for ident in ids if not is_job(ident)]
-        parts = [task_ids[start : start + PURGE_COUNT] for start in range(0, len(task_ids), PURGE_COUNT)]
+        parts = [
+            task_ids[start : start + PURGE_BATCH_SIZE] for start in range(0, len(task_ids), PURGE_BATCH_SIZE)
+        ]
         parts += [[ident] for ident in ids if is_job(ident)]
         numbers = [wire.state_to_wire(state) for state in states]
         done = [
@@ -273,7 +278,7 @@ class AsyncClient(Caller, FileTransfers):
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
                 return m.Purged(count, ())  # the job was deleted with its last task
             count += purged.count
-            if purged.count < PURGE_COUNT or not all(map(is_job, request.ids)):
+            if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
                 return m.Purged(count, purged.refused)
             if not request.ids:  # leave out tasks that have ended meanwhile, or the loop might never end
                 request.older_than_ms = age_ms + round((time.monotonic() - began_s) * 1000)
@@ -399,7 +404,7 @@ class AsyncClient(Caller, FileTransfers):
             pages = [page async for page in self._pages(lambda s: s.scheduler.List, request, None)]
             tasks = [task for page in pages for task in wire.tasks(page)]
             return tasks, min(page.read.applied_index for page in pages)
-        limit = asyncio.Semaphore(READS_AT_ONCE)
+        limit = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
         async def one(task_id: str) -> tuple[m.Task, int]:
             async with limit:
@@ -559,7 +564,7 @@ class AsyncClient(Caller, FileTransfers):
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of a list, with at most `left` tasks or jobs in all. None means no limit."""
         while left is None or left > 0:
-            request.page_size = PAGE_COUNT if left is None else min(left, PAGE_COUNT)
+            request.page_size = PAGE_SIZE if left is None else min(left, PAGE_SIZE)
             page = await (self._sender.call(pick, request) if source is None else source.ask(pick, request))
             yield page
             if not page.next_page_token:
@@ -828,8 +833,8 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             WaitTimedOut: not all have ended in time; they continue.
         """
-        ended = await settled(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
-        return outcomes(ended, return_exceptions=return_exceptions)
+        ended = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
+        return collect_results(ended, return_exceptions=return_exceptions)
 
     def as_completed(
         self, futures: Iterable[Future[T]], *, timeout_s: float | None = None
@@ -839,4 +844,4 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             WaitTimedOut: not all have ended within `timeout_s` seconds; they continue.
         """
-        return completed(futures, timeout_s)
+        return iter_completed(futures, timeout_s)

@@ -18,12 +18,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
 from raftctl.base.arguments import checked
-from raftctl.client.calls.chunks import Chunks
+from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interpreters import end_interpreters
 from raftctl.client.calls.named_map import NamedMap
-from raftctl.client.calls.progress import CallProgress, shown
+from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
 from raftctl.client.models import Backoff, Dependency
 from raftctl.client.pickling import name_of
@@ -44,8 +44,8 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
 
-REPORT_AGAIN_S = 1.0  # how long to wait if the cluster could not be told that this process still runs
-INTERRUPT_S = 0.8  # how long to wait after Ctrl-C until the cluster has cancelled the calls
+KEEPALIVE_RETRY_S = 1.0  # how long to wait if the cluster could not be told that this process still runs
+INTERRUPT_TIMEOUT_S = 0.8  # how long to wait after Ctrl-C until the cluster has cancelled the calls
 
 
 class ExecutorOptions(TypedDict, total=False):
@@ -234,7 +234,7 @@ class RaftExecutor(concurrent.futures.Executor):
             if isinstance(rows, NamedMap):
                 futures = self._pool.submit_job(rows, timeout)
                 results = _results_of(rows, futures[::-1], until_s)
-                return shown(results, CallProgress(futures)) if progress else results
+                return iter_with_progress(results, CallProgress(futures)) if progress else results
             iterables = list(zip(*rows, strict=True))
         with self._pool.caller._batch():
             chunks = self._pool.chunks(fn) if may_share and is_plain else None
@@ -244,7 +244,7 @@ class RaftExecutor(concurrent.futures.Executor):
             finally:
                 if chunks is not None:
                     chunks.flush()
-        return shown(results, CallProgress(mapping.take_futures())) if progress else results
+        return iter_with_progress(results, CallProgress(mapping.take_futures())) if progress else results
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls.
@@ -274,7 +274,7 @@ class RaftExecutor(concurrent.futures.Executor):
 class _Mapping(concurrent.futures.Executor):
     """Submits the calls of one ``Executor.map``, in chunks if possible. Can record the futures, which ``map`` hides."""
 
-    def __init__(self, executor: RaftExecutor, chunks: Chunks | None, is_recording: bool) -> None:
+    def __init__(self, executor: RaftExecutor, chunks: ChunkDriver | None, is_recording: bool) -> None:
         self._executor = executor
         self._chunks = chunks
         self._futures: list[Any] | None = [] if is_recording else None
@@ -391,14 +391,14 @@ class _Pool:
         job.submit(timeout_s)
         return futures
 
-    def chunks(self, fn: Callable[..., Any]) -> Chunks | None:
+    def chunks(self, fn: Callable[..., Any]) -> ChunkDriver | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
         if not self.caller._can_share_tasks:
             return None
         function = self.caller._prepare(fn, (), {})
         if function.future.done():  # it cannot be pickled, which each call reports
             return None
-        return Chunks(self._client._calls, function, self._max_in_flight)
+        return ChunkDriver(self._client._calls, function, self._max_in_flight)
 
     def admit(self, future: Future[T]) -> Future[T]:
         """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
@@ -427,11 +427,11 @@ class _Pool:
             except ClientClosed:
                 return
             except RaftdError:
-                pause_s = REPORT_AGAIN_S
+                pause_s = KEEPALIVE_RETRY_S
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. Close the client when the last call has ended."""
-        if not self._client._calls.home.is_here:
+        if not self._client._calls.home.is_owner:
             return  # this process is a fork, and the calls belong to the parent process
         with self._changed:
             self._shut = True
@@ -445,7 +445,7 @@ class _Pool:
 
         After `interrupt`, return at once.
         """
-        if self._interrupted or not self._client._calls.home.is_here:
+        if self._interrupted or not self._client._calls.home.is_owner:
             return
         with self._changed:
             self._changed.wait_for(lambda: not self._under_way)
@@ -457,7 +457,7 @@ class _Pool:
 
     def interrupt(self, *, stop_running: bool = False) -> None:
         """After Ctrl-C: cancel the calls that have not started, and stop those that run or say how to do it."""
-        if self._interrupted or not self._client._calls.home.is_here:
+        if self._interrupted or not self._client._calls.home.is_owner:
             return
         # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
         self._interrupted = True
@@ -474,7 +474,7 @@ class _Pool:
                 self._endpoints.command(f"cancel {' '.join(tasks)}"),
             )
         closing = self._close(tasks if stop_running else ())
-        closing.join(INTERRUPT_S)
+        closing.join(INTERRUPT_TIMEOUT_S)
         if closing.is_alive():
             log.warning(
                 "the cluster has not confirmed yet which calls it has cancelled\ntry: %s",

@@ -16,7 +16,7 @@ from msgspec.structs import astuple, force_setattr
 
 from raftctl.base.arguments import Takes, convert_fields, converted
 from raftctl.base.record import Answer, Record
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from raftd.scheduler.state.model import (
     MAX_REUSED,
     ArraySpec,
@@ -172,7 +172,7 @@ class Submission(Record):
     slots: int = 1
     array: Takes[ArrayRange | None, range] = _NONE
     request_id: str = ""
-    owner: str = field(default_factory=user_name)
+    owner: str = field(default_factory=current_user)
     files: Mapping[str, str] = field(default_factory=dict)
     client: str = ""
     outputs: Takes[tuple[str, ...], Iterable[str]] = _EMPTY

@@ -17,8 +17,8 @@ from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future, outcomes, settled
-from raftctl.client.calls.progress import CallProgress, showing
+from raftctl.client.calls.futures import Future, collect_results, wait_all
+from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -246,7 +246,9 @@ class Client(Caller, _Blocking[AsyncClient]):
             WaitTimedOut: not all have ended in time; they continue.
         """
         calls = list(futures)
-        with showing(CallProgress(calls)) if progress else contextlib.nullcontext():
-            ended = self._thread.run(settled(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
+        with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():
+            ended = self._thread.run(
+                wait_all(calls, return_exceptions=return_exceptions, timeout_s=timeout_s)
+            )
         # Raise the exception of a failed call here, not on the event loop: a SystemExit would stop the loop.
-        return outcomes(ended, return_exceptions=return_exceptions)
+        return collect_results(ended, return_exceptions=return_exceptions)

@@ -108,7 +108,7 @@ class LocalCluster:
 
         Does nothing in a fork of the process that created the cluster.
         """
-        if self not in _open or not self._home.is_here:
+        if self not in _open or not self._home.is_owner:
             return
         _run(Launcher(ClusterDirectory(self.name)).down(purge=True))
         # Do this only after `down`. If Ctrl-C interrupts `down`, `_close_all` must call `close` again.
@@ -141,7 +141,7 @@ _open: set[LocalCluster] = set()
 
 @atexit.register
 def _close_all() -> None:
-    if any(cluster._home.is_here for cluster in _open):
+    if any(cluster._home.is_owner for cluster in _open):
         wait_at_exit()  # executors that were not shut down may have unfinished calls, which need the cluster
     for cluster in list(_open):
         cluster.close()

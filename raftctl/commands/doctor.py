@@ -36,7 +36,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.progress import rough_time
+from raftctl.client.calls.progress import format_rough_duration
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
@@ -465,7 +465,7 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
         place = "ahead of" if ahead_ms > 0 else "behind"
         yield Finding(
             WARNING,
-            f"the clock of {name} is {rough_time(abs(ahead_ms) / 1000)} {place} this machine's",
+            f"the clock of {name} is {format_rough_duration(abs(ahead_ms) / 1000)} {place} this machine's",
             "set the clocks of all machines with NTP",
             Situation.WRONG_CLOCK,
         )

@@ -22,9 +22,9 @@ from rich.text import Text
 from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
 from raftctl.base.record import Record
 from raftctl.base.text import count_of, printable
-from raftctl.client.calls.progress import bar, rough_time
+from raftctl.client.calls.progress import format_rough_duration, render_bar
 from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
 from raftctl.cluster.partitions import format_cuts
 from raftctl.views import resources, style
@@ -61,7 +61,7 @@ class Details(Record):
 
     def is_foreign(self, work: Task | JobRow | ExecutingRow) -> bool:
         """Return whether a task or job belongs to another owner than the user."""
-        return work.owner not in (self.user or user_name(), "")
+        return work.owner not in (self.user or current_user(), "")
 
 
 class Section(Record):
@@ -200,7 +200,7 @@ def render_jobs(
 
     def cells(row: JobRow) -> tuple[str | Text, ...]:
         ended = row.total - row.pending - row.running
-        title, done = Text(printable(row.task)), bar(ended / row.total, bar_width, style.BUSY_COLOUR)
+        title, done = Text(printable(row.task)), render_bar(ended / row.total, bar_width, style.BUSY_COLOUR)
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
         left = "" if row.left_ms is None or view.problem else f"{format_eta(row.left_ms)} left"
@@ -245,7 +245,7 @@ def _why(view: ClusterView, details: Details, job_id: str, now: int) -> str:
         if task.waiting_for:
             return "" if task.waiting_for[0].id == task.job_id else f"after {task.waiting_for[0].id}"
         if (left_ms := (task.not_before_ms or 0) - now) > 0:
-            return f"{'retry in' if task.attempts else 'delayed for'} {rough_time(left_ms / 1000)}"
+            return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(left_ms / 1000)}"
         if found.nodes and not any(one.fits for one in found.nodes):
             only_held = (held[one.node] for one in found.nodes if one.node in held and len(one.reasons) == 1)
             return next((f"nodes are {word}" for word in only_held), "no node fits")
@@ -273,7 +273,7 @@ def format_eta(left_ms: int) -> str:
     seconds = left_ms / 1000
     if seconds < 10:
         return "a few seconds"
-    return f"about {rough_time(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
+    return f"about {format_rough_duration(min(round(seconds, -1), 50) if seconds < 60 else seconds)}"
 
 
 def render_executing(view: ClusterView, details: Details, since_ms: int = 0, *, wide: bool = True) -> Section:

@@ -156,7 +156,7 @@ def render_progress(fraction: float | None, message: str = "") -> Text:
     if fraction is None:
         return Text(message or "-", style="" if message else "dim")
     fraction = min(max(fraction, 0.0), 1.0)
-    return progress.bar(fraction, _BAR_WIDTH, BUSY_COLOUR).append(f" {fraction:>4.0%}")
+    return progress.render_bar(fraction, _BAR_WIDTH, BUSY_COLOUR).append(f" {fraction:>4.0%}")
 
 
 class SafeConsole(Console):

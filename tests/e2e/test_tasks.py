@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from tests.e2e.conftest import ProcessCluster, lend, plain_cluster, shell
 from tests.e2e.test_leases import token
 from tests.support import wait_until
@@ -113,7 +113,7 @@ def test_a_label_selects_a_node_and_cannot_forge_a_line(three: ProcessCluster) -
     assert [one["node"] for one in task["attempts"]] == ["n3"]
     assert three.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
     events = map(json.loads, three.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
-    assert {event["by"] for event in events if event["change"] == "node_updated"} == {user_name()}
+    assert {event["by"] for event in events if event["change"] == "node_updated"} == {current_user()}
 
 
 def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) -> None:

@@ -8,7 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.progress import CallProgress, TaskProgress, bar, rough_time, showing
+from raftctl.client.calls.progress import (
+    CallProgress,
+    TaskProgress,
+    format_rough_duration,
+    render_bar,
+    show_progress,
+)
 from raftctl.client.errors import ClusterLost
 from tests.support import wait_until
 
@@ -24,25 +30,25 @@ def test_the_line_shows_counts_and_an_estimate() -> None:
 
     empty, twelve = "─" * 20, "━" * 12 + "─" * 8
     assert line() == f"j1 {empty} 0/20, 0 running, 0 failed"
-    assert line(ended=0, running=3, failed=0) == f"j1 {empty} 0/20, 3 running, 0 failed", (
+    assert line(finished=0, running=3, failed=0) == f"j1 {empty} 0/20, 3 running, 0 failed", (
         "nothing to estimate from"
     )
     clock_s[0] += 60
-    assert line(ended=12, running=3, failed=0) == f"j1 {twelve} 12/20, 3 running, 0 failed, 40 s left"
+    assert line(finished=12, running=3, failed=0) == f"j1 {twelve} 12/20, 3 running, 0 failed, 40 s left"
     clock_s[0] += 10
     assert line().endswith("30 s left")
-    assert line(ended=12, running=3, failed=0).endswith("30 s left"), "no other task has ended since"
+    assert line(finished=12, running=3, failed=0).endswith("30 s left"), "no other task has ended since"
     clock_s[0] += 100
     assert line().endswith("1 s left"), "late, but not before now"
-    assert line(ended=20, running=0, failed=1) == f"j1 {'━' * 20} 20/20, 0 running, 1 failed"
+    assert line(finished=20, running=0, failed=1) == f"j1 {'━' * 20} 20/20, 0 running, 1 failed"
 
 
 def test_only_tasks_that_ended_while_somebody_watched_count_for_the_estimate() -> None:
     clock_s = [0.0]
     progress = TaskProgress("j1", 100, lambda: clock_s[0])
-    progress.update(ended=90, running=1, failed=0)
+    progress.update(finished=90, running=1, failed=0)
     clock_s[0] = 4.0
-    progress.update(ended=92, running=1, failed=0)
+    progress.update(finished=92, running=1, failed=0)
     assert progress.__rich__().plain.endswith("16 s left")
 
 
@@ -50,14 +56,14 @@ def test_only_tasks_that_ended_while_somebody_watched_count_for_the_estimate() -
     ("fraction", "drawn"), [(0.0, "────"), (0.13, "╸───"), (0.5, "━━──"), (0.9, "━━━╸"), (2.0, "━━━━")]
 )
 def test_a_bar_is_readable_without_colours(fraction: float, drawn: str) -> None:
-    assert bar(fraction, 4).plain == drawn
+    assert render_bar(fraction, 4).plain == drawn
 
 
 @pytest.mark.parametrize(
     ("seconds", "words"), [(-5, "1 s"), (59.4, "59 s"), (90, "2 min"), (3_599, "1 h"), (7_300, "2 h")]
 )
 def test_a_time_has_one_unit(seconds: float, words: str) -> None:
-    assert rough_time(seconds) == words
+    assert format_rough_duration(seconds) == words
 
 
 def test_a_notebook_shows_one_line_that_is_updated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +84,7 @@ def test_a_notebook_shows_one_line_that_is_updated(monkeypatch: pytest.MonkeyPat
     )
     monkeypatch.setitem(sys.modules, "IPython", ipython)
     futures: list[Future[int]] = [Future(), Future()]
-    with showing(CallProgress(futures)):
+    with show_progress(CallProgress(futures)):
         assert lines[0].endswith("0/2, 0 running, 0 failed")
         futures[0].set_result(1)
         wait_until(lambda: " 1/2, " in lines[-1], 20, "the line to change while the calls run")
@@ -91,4 +97,6 @@ def test_calls_do_not_count_as_failed_when_the_client_gives_up() -> None:
     progress = CallProgress(futures)
     futures[0].set_result(1)
     futures[1].set_exception(ClusterLost("no node has answered"))
-    assert progress.look().__rich__().plain.endswith("1/2, 0 failed; no connection, but accepted calls go on")
+    assert (
+        progress.refresh().__rich__().plain.endswith("1/2, 0 failed; no connection, but accepted calls go on")
+    )

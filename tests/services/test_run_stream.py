@@ -406,7 +406,7 @@ async def test_the_sdk_tries_again_while_the_leader_is_overloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
-    monkeypatch.setattr(call_core, "OVERLOADED_PAUSE_S", 0.1)
+    monkeypatch.setattr(call_core, "OVERLOAD_BACKOFF_S", 0.1)
     async with served_cluster(tmp_path, 1) as served:
         _, executor = await ready(served)
         endpoints = Endpoints(
@@ -439,7 +439,7 @@ async def test_the_sdk_survives_the_end_of_its_stream(tmp_path: Path) -> None:
             again = Submission("noop", request_id="again")
             asking = asyncio.create_task(client.submit(again))
             await asyncio.sleep(0)
-            client._calls._runs.leave(NodeUnreachable("the connection was lost"))
+            client._calls._stream.reconnect(NodeUnreachable("the connection was lost"))
             accepted = await asking
             assert (await client.submit(again)).task_id == accepted.task_id == "t2"
 

@@ -18,7 +18,7 @@ from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.named_map import NamedMap, NamedMaps
+from raftctl.client.calls.named_map import MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -31,24 +31,24 @@ log = logging.getLogger(__name__)  # without other settings, Python prints its w
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LARGE_BYTES = 1_000_000
+LARGE_CALL_BYTES = 1_000_000
 """The client warns about larger calls."""
 
-_LARGE_CALL = (
+_LARGE_CALL_WARNING = (
     "a call of %s has %.1f MB: its arguments, and the global variables and objects that it uses. Equal parts of "
     "several calls are sent only once, but each call reads all of them. Is this too slow? Then load the data in the "
     "function, or do more in each call"
 )
 
-_NO_OPTIONS = frozenset(
+_RESERVED_FIELDS = frozenset(
     {"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace", "literal_braces"}
 )
 """The fields of `Submission` that `Caller` sets for each call, and those of schedules, which have no result."""
 
-_SHARED_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
+_CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
 """The options that mean the same for a task with one call and for a task with many."""
 
-PLAIN = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
+DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
 """A call without options. Its argument is the version of Python, because pickled code does not run on another one."""
 
 
@@ -56,7 +56,7 @@ class Caller:
     """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
 
     def __init__(
-        self, maps: NamedMaps, surroundings: ProgramSurroundings, template: Submission = PLAIN
+        self, maps: MapRegistry, surroundings: ProgramSurroundings, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
         self._maps = maps
         self._calls = maps.calls  # sends the calls of the client, and completes their futures
@@ -125,7 +125,7 @@ class Caller:
         if not read:
             return read
         named = NamedMap(self._maps, name, len(read))
-        named.prepare(self._message(name, sent), sent, pickled)
+        named.prepare(self._get_message(name, sent), sent, pickled)
         named.kept = (fn, read) if "multiprocessing.managers" in sys.modules else None
         return named
 
@@ -162,7 +162,7 @@ class Caller:
             TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
             InvalidRequest: there is no such directory, or the value of an option is invalid.
         """
-        known = {field.name for field in fields(Submission)} - _NO_OPTIONS
+        known = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
         for name in options.keys() - known - {"send_modules", "setup"}:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
         given = Submission("python", **{name: options[name] for name in known & options.keys()})
@@ -178,8 +178,8 @@ class Caller:
     @property
     def _can_share_tasks(self) -> bool:
         """Whether several calls may run in one task: no option, such as ``retries``, is meant for each call."""
-        shared = {name: getattr(self._template, name) for name in _SHARED_OPTIONS}
-        return replace(PLAIN, **shared) == self._template and not self._surroundings.is_private
+        shared = {name: getattr(self._template, name) for name in _CHUNK_SAFE_OPTIONS}
+        return replace(DEFAULT_TEMPLATE, **shared) == self._template and not self._surroundings.is_private
 
     def _prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return a new call, without sending it. If it cannot be pickled, its future fails."""
@@ -191,20 +191,20 @@ class Caller:
         future = Future[T](self._calls)
         try:
             sent = self._find_surroundings()
-            message = self._message(self._template.name or pickling.name_of(fn), sent)
-            args, kwargs, awaited = futures.without_futures(args, kwargs)
+            message = self._get_message(self._template.name or pickling.name_of(fn), sent)
+            args, kwargs, awaited = futures.extract_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
         except Exception as error:  # pickling runs code of the user's classes, which can raise anything
             future.set_exception(error)
             return Call(future, pb.Submission(), NO_CALL)
-        if pickled.size_bytes > LARGE_BYTES and message.name not in self._warned:
+        if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self._warned:
             self._warned.add(message.name)
-            log.warning(_LARGE_CALL, message.name, pickled.size_bytes / 1_000_000)
+            log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
         # A manager deletes an object with its last proxy, which may be among the arguments.
         kept = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
         return Call(future, message, pickled, sent.blobs, awaited, kept=kept)
 
-    def _message(self, name: str, sent: SentSurroundings) -> pb.Submission:
+    def _get_message(self, name: str, sent: SentSurroundings) -> pb.Submission:
         """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
         cached_for, messages = self._messages
         if sent is not cached_for:

@@ -4,7 +4,7 @@ A task costs the cluster up to 10 ms of CPU time if it shares its commits with n
 tasks, and measure the function. If it is quick, the others go out in chunks. A chunk that meets a slow call or takes
 too long returns the calls that it has not started, and they are divided again.
 
-Slow calls are often neighbours in the input. So calls are dealt to `WIDTH` chunks in turn, like cards.
+Slow calls are often neighbours in the input. So calls are dealt to `STRIPE_WIDTH` chunks in turn, like cards.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Generic, TypeVar
 
 C = TypeVar("C")
 
-WIDTH = 32
-QUICK_CALL_S = 0.02  # longer calls stay single
-CHUNK_S = 0.1  # how long a chunk should run: ten times the cost of its task
-MAX_SIZE = 128  # the most calls in a chunk; with small arguments and results, it then needs no blobs
+STRIPE_WIDTH = 32
+SHORT_CALL_S = 0.02  # longer calls stay single
+TARGET_CHUNK_S = 0.1  # how long a chunk should run: ten times the cost of its task
+MAX_CHUNK_SIZE = 128  # the most calls in a chunk; with small arguments and results, it then needs no blobs
 WINDOW = 128  # while calls are quick, further ones wait until fewer tasks than this are open
 
-HOLD_S = 0.1
+WINDOW_DOUBLING_S = 0.1
 """The window doubles at this interval, until a quick call ends. So slow calls soon reach the cluster, and survive the
 program. If all went out at once, an interpreter that starts slowly would prevent chunks."""
 
@@ -32,52 +32,52 @@ class ChunkCore(Generic[C]):
     """Divides the calls of one ``map`` into chunks.
 
     Args:
-        max_open: how many tasks the client lets into the cluster at a time.
+        max_in_flight: how many tasks the client lets into the cluster at a time.
 
     Attributes:
         waiting: the calls that have no task. Any thread may append to it.
-        is_complete: whether ``map`` has added its calls, so that it is useless to wait for more.
-        due_s: when `take` must be called again if calls wait, or may come.
+        is_flushed: whether ``map`` has added its calls, so that it is useless to wait for more.
+        due_s: when `take_chunks` must be called again if calls wait, or may come.
     """
 
-    def __init__(self, max_open: int) -> None:
-        self.waiting: deque[C] = deque()
-        self.is_complete = False
+    def __init__(self, max_in_flight: int) -> None:
+        self.pending: deque[C] = deque()
+        self.is_flushed = False
         self.due_s = math.inf
         self._size = 1
         self._max_size = sys.maxsize  # twice what a chunk could run, for example because of large results
-        self._max_open = max_open
-        self._width = min(WIDTH, max_open)
+        self._max_in_flight = max_in_flight
+        self._width = min(STRIPE_WIDTH, max_in_flight)
         self._window = self._width
         # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
         self._call_s: deque[float] = deque(maxlen=6)
-        self._is_measuring = True  # until the first calls have ended, or `HOLD_S` has passed
+        self._is_measuring = True  # until the first calls have ended, or `WINDOW_DOUBLING_S` has passed
         self._open = 0  # tasks that have not ended
         self._suspects: list[C] = []  # the calls of chunks that have crashed or failed
 
     @property
     def is_ready(self) -> bool:
         """Whether there is room for further tasks, and enough calls wait."""
-        needed = 1 if self.is_complete or self._size == 1 else self._size * self._width
-        return self._open < self._window and len(self.waiting) >= needed
+        needed = 1 if self.is_flushed or self._size == 1 else self._size * self._width
+        return self._open < self._window and len(self.pending) >= needed
 
-    def take(self, now_s: float, *, is_reached: bool) -> list[list[C]]:
-        """Return the chunks to send now. Call `on_ended` for each of them.
+    def take_chunks(self, now_s: float, *, is_reachable: bool) -> list[list[C]]:
+        """Return the chunks to send now. Call `on_finished` for each of them.
 
         Args:
-            is_reached: whether the cluster has accepted a task. Until then, more tasks would only wait here.
+            is_reachable: whether the cluster has accepted a task. Until then, more tasks would only wait here.
         """
         is_due = now_s >= self.due_s
-        if is_due and is_reached:
+        if is_due and is_reachable:
             self._is_measuring = False
-            self._window = min(2 * max(self._window, self._width), self._max_open)
+            self._window = min(2 * max(self._window, self._width), self._max_in_flight)
         if is_due or self.due_s == math.inf:
-            self.due_s = now_s + HOLD_S
+            self.due_s = now_s + WINDOW_DOUBLING_S
         chunks, self._suspects = [[call] for call in self._suspects], []
         self._open += len(chunks)
         # If the input comes slowly, do not wait for full chunks.
-        while self.is_ready or (is_due and self.waiting and self._open < self._window):
-            calls = [self.waiting.popleft() for _ in range(min(self._size * self._width, len(self.waiting)))]
+        while self.is_ready or (is_due and self.pending and self._open < self._window):
+            calls = [self.pending.popleft() for _ in range(min(self._size * self._width, len(self.pending)))]
             count = min(self._width, len(calls))
             # Calls often get slower towards the end. So the chunks with the last ones go first, and get the free slots.
             order = range(count) if count == len(calls) else reversed(range(len(calls) - count, len(calls)))
@@ -85,7 +85,7 @@ class ChunkCore(Generic[C]):
             self._open += count
         return chunks
 
-    def on_ended(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
+    def on_finished(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
         """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
 
         Args:
@@ -97,13 +97,13 @@ class ChunkCore(Generic[C]):
         if not ran_count:
             self._suspects += rest
             return
-        self.waiting.extendleft(reversed(rest))
-        self._call_s.append(max(took_s / ran_count, CHUNK_S / MAX_SIZE))
+        self.pending.extendleft(reversed(rest))
+        self._call_s.append(max(took_s / ran_count, TARGET_CHUNK_S / MAX_CHUNK_SIZE))
         call_s = min(self._call_s)
-        best_size = int(CHUNK_S / call_s) if call_s < QUICK_CALL_S else 1
+        best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
         if best_size > 1:
             # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
-            self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_open)
+            self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_in_flight)
         self._max_size = 2 * ran_count if rest else max(self._max_size, 2 * ran_count)
         self._size = min(best_size, self._max_size)
         self._is_measuring &= self._open > 0

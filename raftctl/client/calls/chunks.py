@@ -20,10 +20,10 @@ from raftctl.client.calls.futures import Future
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 
-_LOST = errors.ClusterLost, errors.ClientClosed
+_CONNECTION_ERRORS = errors.ClusterLost, errors.ClientClosed
 
 
-class Member(Future[Any]):
+class ChunkedFuture(Future[Any]):
     """The future of a call that may share its task with others.
 
     Attributes:
@@ -32,7 +32,7 @@ class Member(Future[Any]):
         task: the future of its chunk; None while it has none.
     """
 
-    def __init__(self, chunks: Chunks, arguments: bytes, kept: object) -> None:
+    def __init__(self, chunks: ChunkDriver, arguments: bytes, kept: object) -> None:
         super().__init__()
         self._chunks = chunks
         self.arguments = arguments
@@ -55,30 +55,30 @@ class Member(Future[Any]):
         return super().cancel()
 
 
-class Chunks:
+class ChunkDriver:
     """The calls of one ``map``. The private methods that send and end tasks run on the client's event loop.
 
     Args:
         calls: sends the tasks.
         function: a call of the function without arguments. It is never sent.
-        max_open: see `ChunkCore`.
+        max_in_flight: see `ChunkCore`.
 
     Attributes:
         is_cancelled: whether calls that have not started are no longer wanted.
     """
 
-    def __init__(self, calls: CallDriver, function: Call, max_open: int) -> None:
+    def __init__(self, calls: CallDriver, function: Call, max_in_flight: int) -> None:
         self.is_cancelled = False
         self._calls = calls
         self._function = function
-        self._core = ChunkCore[Member](max_open)
+        self._core = ChunkCore[ChunkedFuture](max_in_flight)
         self._is_woken = False  # whether the event loop is going to run `_send`
         self._timer: asyncio.TimerHandle | None = None
-        self._is_reached = False  # whether the cluster has accepted a task
+        self._is_reachable = False  # whether the cluster has accepted a task
         self._latest: Future[Any] | None = None  # the task that was sent last, until a task ends
         self._lost: BaseException | None = None  # why no further task can be sent
 
-    def member(self, args: tuple[Any, ...]) -> Member | None:
+    def member(self, args: tuple[Any, ...]) -> ChunkedFuture | None:
         """Return the future for a call; None if it must be an ordinary call, for example with large arguments."""
         try:
             pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
@@ -86,17 +86,17 @@ class Chunks:
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
             return None
-        return Member(self, b"".join(pieces), self._function.kept and args)
+        return ChunkedFuture(self, b"".join(pieces), self._function.kept and args)
 
-    def add(self, member: Member) -> None:
+    def add(self, member: ChunkedFuture) -> None:
         """Send a call, now or together with later ones."""
-        self._core.waiting.append(member)
+        self._core.pending.append(member)
         if self._core.is_ready or self._timer is None:
             self._wake()
 
     def flush(self) -> None:
         """Stop waiting for further calls to fill the chunks."""
-        self._core.is_complete = True
+        self._core.is_flushed = True
         self._wake()
 
     def _wake(self) -> None:
@@ -107,16 +107,16 @@ class Chunks:
     def _send(self) -> None:
         self._is_woken = False
         loop = asyncio.get_running_loop()
-        self._is_reached |= self._latest is not None and self._latest.task_id is not None
-        for members in self._core.take(loop.time(), is_reached=self._is_reached):
+        self._is_reachable |= self._latest is not None and self._latest.task_id is not None
+        for members in self._core.take_chunks(loop.time(), is_reachable=self._is_reachable):
             self._start(members)
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None  # before `waiting` is read: `add` must wake the loop for later calls
-        if self._core.waiting:
+        self._timer = None  # before `pending` is read: `add` must wake the loop for later calls
+        if self._core.pending:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
-    def _start(self, members: list[Member]) -> None:
+    def _start(self, members: list[ChunkedFuture]) -> None:
         task = self._latest = Future[Any](self._calls)
         for member in members:
             member.task = task
@@ -133,11 +133,13 @@ class Chunks:
                 pickled = function.pickled.passed_to(run_chunk, rows)
             self._calls.start(Call(task, function.template, pickled, function.blobs))
 
-    def _ended(self, task: concurrent.futures.Future[Any], members: list[Member]) -> None:
+    def _ended(self, task: concurrent.futures.Future[Any], members: list[ChunkedFuture]) -> None:
         assert isinstance(task, Future)
-        self._is_reached, self._latest = True, None
+        self._is_reachable, self._latest = True, None
         error = task.error
-        if isinstance(error, _LOST) and not isinstance(error.__cause__, pickling.RemoteTraceback):
+        if isinstance(error, _CONNECTION_ERRORS) and not isinstance(
+            error.__cause__, pickling.RemoteTraceback
+        ):
             self._lost = error
         for member in members:
             member.task = None
@@ -157,10 +159,10 @@ class Chunks:
                 _set(member.set_exception, error)
         else:
             rest = members  # for example, the chunk has exceeded a limit that its calls alone may keep
-        self._core.on_ended(ran_count, took_s, rest)
+        self._core.on_finished(ran_count, took_s, rest)
         self._wake()
 
-    def _complete(self, task_id: str, members: list[Member], ends: list[tuple[bool, bytes]]) -> None:
+    def _complete(self, task_id: str, members: list[ChunkedFuture], ends: list[tuple[bool, bytes]]) -> None:
         succeeded = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_SUCCEEDED)
         failed = pb.TaskEnd(task_id=task_id, state=pb.TASK_STATE_FAILED)
         for member, (has_succeeded, data) in zip(members, ends, strict=False):

@@ -29,20 +29,20 @@ from msgspec import Struct, field
 
 from raftctl.client import errors, wire
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import RequestBudget, new_request_id, note_age
+from raftctl.client.calls.requests import RequestBudget, new_request_id, set_request_age
 from raftctl.client.models import Accepted
 from raftctl.client.parts import NO_CALL, PickledCall
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import PINNED_PREFIX
 
-FIRST_PAUSE_S = 0.02
-LONGEST_PAUSE_S = 2.0
-OVERLOADED_PAUSE_S = 1.0  # about how long to send nothing after an overloaded leader has refused something
-IN_FLIGHT_BYTES = 4 * 1024**3  # with this many bytes in the cluster, further calls wait in this process
-WAIT_FOR_COUNT = 10_000  # one message can ask for the results of this many tasks
+INITIAL_BACKOFF_S = 0.02
+MAX_BACKOFF_S = 2.0
+OVERLOAD_BACKOFF_S = 1.0  # about how long to send nothing after an overloaded leader has refused something
+MAX_IN_FLIGHT_BYTES = 4 * 1024**3  # with this many bytes in the cluster, further calls wait in this process
+MAX_WAIT_FOR_IDS = 10_000  # one message can ask for the results of this many tasks
 LINGER_PER_CALL_S = 0.0001  # less than the cluster needs for a call, so it does not run out of work
-LONGEST_LINGER_S = 0.05
+MAX_LINGER_S = 0.05
 TIMER_PRECISION_S = 0.001  # a shorter wait is left out, and a timer may be this much too early
 
 
@@ -53,7 +53,7 @@ class Stage(IntEnum):
     """It waits for the results of other calls, which are its arguments."""
     QUEUED = 1
     """It waits for a connection, and for its turn."""
-    STORING = 2
+    UPLOADING = 2
     """The blobs that its task reads are being stored."""
     SENT = 3
     """It was sent, and the cluster has not answered yet."""
@@ -61,10 +61,10 @@ class Stage(IntEnum):
     """The cluster has the task. Its end is awaited."""
     FETCHING = 5
     """The task has ended, and its result is being fetched."""
-    ENDED = 6
+    FINISHED = 6
 
 
-_IN_CLUSTER = frozenset((Stage.STORING, Stage.SENT, Stage.ACCEPTED))
+_IN_FLIGHT = frozenset((Stage.UPLOADING, Stage.SENT, Stage.ACCEPTED))
 
 
 class Call(Struct, eq=False):
@@ -103,7 +103,7 @@ class Call(Struct, eq=False):
         submission.CopyFrom(self.template)
         if self.request_id:
             submission.request_id = self.request_id
-            note_age(submission)
+            set_request_age(submission)
         else:
             # Create the id only now: it contains the current time, and the cluster refuses ids that are too old.
             submission.request_id = self.request_id = new_request_id()
@@ -128,11 +128,11 @@ class Request(Struct, eq=False):
 
     def message(self) -> pb.Submission:
         """Return the message for the next try."""
-        note_age(self.submission)
+        set_request_age(self.submission)
         return self.submission
 
 
-Submitted = TypeVar("Submitted", bound="Call | Request")
+Operation = TypeVar("Operation", bound="Call | Request")
 
 
 # --- actions ----------------------------------------------------------------------------------------------------------
@@ -144,19 +144,19 @@ class Send(Struct, frozen=True):
     message: pb.RunRequest
 
 
-class Store(Struct, frozen=True):
-    """Store the blobs that all these calls read. Then pass each call to `CallCore.on_stored`, or to `CallCore.end`."""
+class UploadBlobs(Struct, frozen=True):
+    """Store the blobs that all these calls read. Then pass each call to `CallCore.on_uploaded`, or to `CallCore.end`."""
 
     calls: Sequence[Call]
 
 
-class Forget(Struct, frozen=True):
+class InvalidateBlobs(Struct, frozen=True):
     """Do not rely on these blobs any more: the cluster lacks one of them."""
 
     digests: Sequence[str]
 
 
-class Report(Struct, frozen=True):
+class ReportStatus(Struct, frozen=True):
     """Note that the cluster has a call whose task did not end at once.
 
     Attributes:
@@ -167,18 +167,18 @@ class Report(Struct, frozen=True):
     is_running: bool
 
 
-class End(Struct, frozen=True):
+class FinishCall(Struct, frozen=True):
     """Complete the future of a call. If the result is a blob, fetch it first, and then call `CallCore.end`."""
 
     call: Call
     end: pb.TaskEnd
 
 
-class Answer(Struct, frozen=True):
+class Resolve(Struct, frozen=True):
     """Complete the future of a request, or let the future of a call fail."""
 
-    submitted: Call | Request
-    answer: Accepted | Exception
+    operation: Call | Request
+    outcome: Accepted | Exception
 
 
 class CancelTask(Struct, frozen=True):
@@ -187,19 +187,29 @@ class CancelTask(Struct, frozen=True):
     task_id: str
 
 
-class Wake(Struct, frozen=True):
+class SetTimer(Struct, frozen=True):
     """Call `CallCore.send` at this time."""
 
     at_s: float
 
 
-class Leave(Struct, frozen=True):
+class Reconnect(Struct, frozen=True):
     """End the connection and use another node, because this one cannot accept tasks now."""
 
-    why: errors.Unavailable
+    error: errors.Unavailable
 
 
-Action: TypeAlias = Send | Store | Forget | Report | End | Answer | CancelTask | Wake | Leave
+Action: TypeAlias = (
+    Send
+    | UploadBlobs
+    | InvalidateBlobs
+    | ReportStatus
+    | FinishCall
+    | Resolve
+    | CancelTask
+    | SetTimer
+    | Reconnect
+)
 
 
 class CallCore:
@@ -223,7 +233,7 @@ class CallCore:
         self._max_in_flight = max_in_flight
         self._are_stored = are_stored
         self._jitter = jitter
-        self.why: errors.RaftdError | None = None
+        self.last_error: errors.RaftdError | None = None
         self._open: dict[object, Call | Request] = {}  # everything that has not ended, by its future
         # The following only find what is in `_open`. The queues have the order in which to send. They may still
         # contain what has ended; it is skipped.
@@ -239,11 +249,11 @@ class CallCore:
         self._window = math.inf
         self._is_connected = False
         self._to_await: list[str] = []  # accepted tasks whose ends this connection does not report yet
-        self._pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        self._pause = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
         self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
         self._linger_from_s = -math.inf  # when the last calls were sent, if all fitted into the message
-        self._linger_until_s = -math.inf  # the time of the last `Wake` for lingering calls
+        self._linger_until_s = -math.inf  # the time of the last `SetTimer` for lingering calls
         self._actions: list[Action] = []
 
     # --- questions ----------------------------------------------------------------------------------------------------
@@ -268,7 +278,7 @@ class CallCore:
     def add(self, submitted: Call | Request) -> None:
         """Send a call or request as soon as possible. A call with unknown arguments waits until it is added again."""
         if not self._open:
-            self.why = None
+            self.last_error = None
         self._open[submitted.future] = submitted
         if isinstance(submitted, Request):
             submitted.stage = Stage.QUEUED
@@ -285,21 +295,21 @@ class CallCore:
                 self._cancel_task(found)
             # Otherwise it is unknown whether the cluster has the task. The next answer says so.
         elif found is not None:
-            self.end(found)
+            self.remove(found)
         return self._take_actions()
 
-    def end(self, submitted: Call | Request) -> None:
+    def remove(self, submitted: Call | Request) -> None:
         """Remove a call or request, because its future has ended."""
         if self._open.pop(submitted.future, None) is not None:
-            self._move(submitted, Stage.ENDED)
+            self._move(submitted, Stage.FINISHED)
             if isinstance(submitted, Call):
                 self._sent.pop(submitted.request_id, None)
 
-    def end_all(self) -> Sequence[Call | Request]:
+    def remove_all(self) -> Sequence[Call | Request]:
         """Remove everything that has not ended, and return it."""
         ended = tuple(self._open.values())
         for submitted in ended:
-            self.end(submitted)
+            self.remove(submitted)
         return ended
 
     # --- events from the connection -----------------------------------------------------------------------------------
@@ -330,21 +340,21 @@ class CallCore:
             self._queue_again(self._calls, refused)
             self._window = max(self._in_cluster_count, 1)
             self._send_calls_at_s = now_s + self._pause.next_delay()
-            self._do(Wake(self._send_calls_at_s))
+            self._do(SetTimer(self._send_calls_at_s))
         elif response.ended or response.replies:
             self._pause.reset()
             if self._window < math.inf:
                 self._window += max(self._window // 8, 1)  # find out whether there is more room now
         for request_id in response.running:
             if request_id in self._sent:
-                self._do(Report(self._sent[request_id], is_running=True))
+                self._do(ReportStatus(self._sent[request_id], is_running=True))
         if response.missing:
             self._miss(frozenset(response.missing))
         return self._take_actions()
 
-    def on_stored(self, call: Call) -> None:
-        """Handle the answer to `Store`: the call can be sent."""
-        if call.stage is Stage.STORING:
+    def on_uploaded(self, call: Call) -> None:
+        """Handle the answer to `UploadBlobs`: the call can be sent."""
+        if call.stage is Stage.UPLOADING:
             self._move(call, Stage.QUEUED)
             self._stored.append(call)
 
@@ -355,8 +365,8 @@ class CallCore:
         if not self._is_connected:
             return []
         if self._to_await:
-            self._do(Send(pb.RunRequest(wait_for=self._to_await[:WAIT_FOR_COUNT])))
-            del self._to_await[:WAIT_FOR_COUNT]
+            self._do(Send(pb.RunRequest(wait_for=self._to_await[:MAX_WAIT_FOR_IDS])))
+            del self._to_await[:MAX_WAIT_FOR_IDS]
         elif now_s >= self._send_at_s:
             # Until the last requests are answered, collect further ones. Then send them together. So a thousand tasks
             # that are submitted one by one cost little more than one task.
@@ -367,18 +377,18 @@ class CallCore:
         return self._take_actions()
 
     def _linger(self, now_s: float) -> bool:
-        """Return whether the queued calls wait for further ones. If so, make sure that a `Wake` ends the wait.
+        """Return whether the queued calls wait for further ones. If so, make sure that a `SetTimer` ends the wait.
 
         Each message becomes an entry of the log, which costs as much as several calls. So the more calls the cluster
         already has, the longer is the time between two messages.
         """
-        until_s = self._linger_from_s + min(self._in_cluster_count * LINGER_PER_CALL_S, LONGEST_LINGER_S)
+        until_s = self._linger_from_s + min(self._in_cluster_count * LINGER_PER_CALL_S, MAX_LINGER_S)
         soon_s = now_s + TIMER_PRECISION_S
         if until_s <= soon_s:
             return False
         if self._linger_until_s <= soon_s:
             self._linger_until_s = until_s
-            self._do(Wake(until_s))
+            self._do(SetTimer(until_s))
         return True
 
     def _send_calls(self, now_s: float) -> None:
@@ -387,7 +397,7 @@ class CallCore:
             has_more = (self._calls or self._stored) and not self._is_full
             self._linger_from_s = -math.inf if has_more else now_s
 
-    def _send(self, number: int, *queues: deque[Submitted]) -> list[Submitted]:
+    def _send(self, number: int, *queues: deque[Operation]) -> list[Operation]:
         """Send as many calls or requests as fit into one message with this number. Return them.
 
         Calls whose blobs are not stored are left out, and calls for which the cluster has no room.
@@ -395,7 +405,7 @@ class CallCore:
         if not any(queues):
             return []
         message = pb.RunRequest(number=number)
-        sent: list[Submitted] = []
+        sent: list[Operation] = []
         unstored: list[Call] = []
         room = RequestBudget()
         while (queue := next(filter(None, queues), None)) is not None:
@@ -411,12 +421,12 @@ class CallCore:
                     message.submit.submissions.append(submission)
                     self._move(one, Stage.SENT)
                 else:
-                    self._move(one, Stage.STORING)
+                    self._move(one, Stage.UPLOADING)
                     unstored.append(one)
             queue.popleft()
         # All calls of a program's first `map` wait for the same blob, its environment.
         for _, calls in groupby(unstored, key=lambda call: tuple(call.digests())):
-            self._do(Store(list(calls)))
+            self._do(UploadBlobs(list(calls)))
         if sent:
             self._do(Send(message))
         return sent
@@ -424,19 +434,19 @@ class CallCore:
     @property
     def _is_full(self) -> bool:
         limit = min(self._max_in_flight, self._window)
-        return self._in_cluster_count >= limit or self._in_cluster_bytes >= IN_FLIGHT_BYTES
+        return self._in_cluster_count >= limit or self._in_cluster_bytes >= MAX_IN_FLIGHT_BYTES
 
-    def _queue_again(self, queue: deque[Submitted], submitted: Sequence[Submitted]) -> None:
+    def _queue_again(self, queue: deque[Operation], submitted: Sequence[Operation]) -> None:
         """Return calls or requests to the front of their queue, in the same order."""
         for one in reversed(submitted):
-            if one.stage is not Stage.ENDED:
+            if one.stage is not Stage.FINISHED:
                 self._move(one, Stage.QUEUED)
                 queue.appendleft(one)
 
     def _move(self, submitted: Call | Request, stage: Stage) -> None:
         """Change the stage of a call or request, and count what is in the cluster."""
         if isinstance(submitted, Call):
-            was_in, is_in = submitted.stage in _IN_CLUSTER, stage in _IN_CLUSTER
+            was_in, is_in = submitted.stage in _IN_FLIGHT, stage in _IN_FLIGHT
             if change := is_in - was_in:
                 if is_in:
                     submitted.stored_bytes = submitted.stored_bytes or submitted.pickled.count_new_bytes()
@@ -450,20 +460,20 @@ class CallCore:
         """Handle the replies to the requests of one message."""
         answers = [wire.accepted(reply) for reply in replies]
         if unavailable := [one for one in answers if isinstance(one, errors.Unavailable)]:
-            self._do(Leave(unavailable[0]))
+            self._do(Reconnect(unavailable[0]))
             return
         asked, self._asked = self._asked, []
         if isinstance(answers[0], errors.Overloaded):  # an overloaded leader refuses all of them
-            self.why = answers[0]
+            self.last_error = answers[0]
             self._queue_again(self._requests, asked)
-            self._send_at_s = now_s + OVERLOADED_PAUSE_S * self._jitter()
-            self._do(Wake(self._send_at_s))
+            self._send_at_s = now_s + OVERLOAD_BACKOFF_S * self._jitter()
+            self._do(SetTimer(self._send_at_s))
             return
-        self.why = None
+        self.last_error = None
         for request, answer in zip(asked, answers, strict=True):
             if request.stage is Stage.SENT:  # otherwise the caller does not wait any more
-                self.end(request)
-                self._do(Answer(request, answer))
+                self.remove(request)
+                self._do(Resolve(request, answer))
 
     def _take_reply(self, reply: pb.SubmitReply) -> Call | None:
         """Handle the reply to a call. If the call must be sent again later, return it."""
@@ -477,17 +487,17 @@ class CallCore:
             if call.future.cancelled():
                 self._cancel_task(call)
             else:
-                self._do(Report(call, is_running=False))
+                self._do(ReportStatus(call, is_running=False))
             return None
         error = wire.refusal(reply.refusal)
         if isinstance(error, errors.Unavailable):
-            self._do(Leave(error))
+            self._do(Reconnect(error))
         elif error.retryable:
             return call
         elif isinstance(error, errors.BlobNotFound) and not call.has_missed_blob:
             # A blob is lost, or the cluster has deleted it while this process was paused.
             call.has_missed_blob = True
-            self._do(Forget(tuple(call.digests())))
+            self._do(InvalidateBlobs(tuple(call.digests())))
             # The queue is not full, so the call need not wait until another one ends.
             self._move(call, Stage.QUEUED)
             self._stored.append(call)
@@ -504,8 +514,8 @@ class CallCore:
         if end.HasField("blob") and not call.future.cancelled():
             self._move(call, Stage.FETCHING)
         else:
-            self.end(call)
-        self._do(End(call, end))
+            self.remove(call)
+        self._do(FinishCall(call, end))
 
     def _miss(self, task_ids: frozenset[str]) -> None:
         """Fail the calls with these tasks, which the cluster does not know any more."""
@@ -516,11 +526,11 @@ class CallCore:
     def _cancel_task(self, call: Call) -> None:
         assert call.future.task_id is not None, "the cluster has accepted the call"
         self._do(CancelTask(call.future.task_id))
-        self.end(call)
+        self.remove(call)
 
     def _fail(self, call: Call, error: Exception) -> None:
-        self.end(call)
-        self._do(Answer(call, error))
+        self.remove(call)
+        self._do(Resolve(call, error))
 
     def _do(self, action: Action) -> None:
         self._actions.append(action)

@@ -27,7 +27,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
-from raftctl.client.calls.shared_blobs import CallStore, SharedBlobs
+from raftctl.client.calls.shared_blobs import CallBlobStore, CallStore
 from raftctl.client.models import Accepted
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.rpc_errors import more_useful
@@ -42,15 +42,15 @@ log = logging.getLogger(__name__)  # without other settings, Python prints its w
 
 T = TypeVar("T")
 
-JOIN_S = 5.0  # how long a client that is closed waits for callbacks, because one may never return
+JOIN_TIMEOUT_S = 5.0  # how long a client that is closed waits for callbacks, because one may never return
 MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 2.0
-BLOBS_AT_ONCE = 8
-CANCELS_AT_ONCE = 10_000  # the most that nodes accept
-EXPIRE_EVERY_S = 0.02  # look for requests whose timeout has passed at most this often
-FLUSH_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
+MAX_CONCURRENT_TRANSFERS = 8
+CANCEL_BATCH_SIZE = 10_000  # the most that nodes accept
+MIN_EXPIRY_INTERVAL_S = 0.02  # look for requests whose timeout has passed at most this often
+FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
 
 
 class CallDriver:
@@ -69,11 +69,11 @@ class CallDriver:
         self._title = title
         self.uploads = BlobKeepalive(sender)
         self._store = CallStore(sender, self.heard, self.uploads)
-        self.shared_blobs = SharedBlobs(
+        self.shared_blobs = CallBlobStore(
             self.uploads, lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob))
         )
         self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
-        self._runs = RunStream(sender.router, self)
+        self._stream = RunStream(sender.router, self)
         self.notice = WaitNotifier(sender.router, self.failed)
         self._unreachable_timeout_s = unreachable_timeout_s
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -87,31 +87,31 @@ class CallDriver:
         self._to_cancel: list[str] = []  # ids of tasks to cancel
         self._cancelling: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()  # set whenever a call may have ended
-        self._blobs = asyncio.Semaphore(BLOBS_AT_ONCE)
+        self._blobs = asyncio.Semaphore(MAX_CONCURRENT_TRANSFERS)
         self._closed = False
         self._explained: set[frozenset[tuple[str, str]]] = set()  # see `note_python`
         self._ending = threading.RLock()  # held so that no call starts while `close` runs
         self.latest = ("", "")  # what this client has submitted last: the id of the task, and its request id
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
-            call_core.Send: lambda action: self._runs.write(action.message),
-            call_core.Store: lambda action: self._start_transfer(self._upload(action.calls)),
-            call_core.Forget: lambda action: self.shared_blobs.forget(action.digests),
-            call_core.Report: self._report,
-            call_core.End: self._end_call,
-            call_core.Answer: lambda action: self._answer(action.submitted, action.answer),
+            call_core.Send: lambda action: self._stream.write(action.message),
+            call_core.UploadBlobs: lambda action: self._start_transfer(self._upload(action.calls)),
+            call_core.InvalidateBlobs: lambda action: self.shared_blobs.forget(action.digests),
+            call_core.ReportStatus: self._report,
+            call_core.FinishCall: self._end_call,
+            call_core.Resolve: lambda action: self._answer(action.operation, action.outcome),
             call_core.CancelTask: lambda action: self.cancel_id(action.task_id),
-            call_core.Wake: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
-            call_core.Leave: lambda action: self._runs.leave(action.why),
+            call_core.SetTimer: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
+            call_core.Reconnect: lambda action: self._stream.reconnect(action.error),
         }
 
     @property
-    def under_way(self) -> int:
+    def pending_count(self) -> int:
         """How many calls have not ended."""
         return len(self._inbox) + len(self._core.calls)
 
     def __str__(self) -> str:
-        state = "closed" if self._closed else f"{count_of(self.under_way, 'call')} under way"
+        state = "closed" if self._closed else f"{count_of(self.pending_count, 'call')} under way"
         return f"{self._title}: {state}"
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -165,7 +165,7 @@ class CallDriver:
         while self._inbox:
             call = self._inbox.popleft()
             if call.future.done():  # it was cancelled, or one of its arguments has failed
-                self._core.end(call)
+                self._core.remove(call)
                 continue
             self._core.add(call)
             if call.arguments:
@@ -196,11 +196,11 @@ class CallDriver:
         try:
             for request in requests:
                 if (answer := await request.future) is None:
-                    raise self._core.why or errors.NodeUnreachable("no node answered in time")
+                    raise self._core.last_error or errors.NodeUnreachable("no node answered in time")
                 answers.append(answer)
         except BaseException:
             for request in requests:
-                self._core.end(request)
+                self._core.remove(request)
             raise
         return answers
 
@@ -219,9 +219,9 @@ class CallDriver:
                 next_s = min(next_s, request.until_s)
             elif not request.future.done():
                 request.future.set_result(None)
-        self._expire_at(max(next_s, now_s + EXPIRE_EVERY_S))
+        self._expire_at(max(next_s, now_s + MIN_EXPIRY_INTERVAL_S))
 
-    def join(self, timeout_s: float | None = JOIN_S) -> None:
+    def join(self, timeout_s: float | None = JOIN_TIMEOUT_S) -> None:
         """Wait until every future has been completed. Call it after `close`, and not on the event loop."""
         self._completer.join(timeout_s)
 
@@ -233,7 +233,7 @@ class CallDriver:
             self._closed = True
         try:
             with contextlib.suppress(TimeoutError):  # no node answers, so nothing can be cancelled
-                async with asyncio.timeout(FLUSH_S):
+                async with asyncio.timeout(FLUSH_TIMEOUT_S):
                     await self._flush_cancels()
         finally:  # also after Ctrl-C: every future must end
             self._give_up(_closed_before)
@@ -282,12 +282,12 @@ class CallDriver:
 
     def send(self) -> None:
         """See `connection.Observer`. Also call this after every event that can allow the core to send something."""
-        while self._runs.has_room and (actions := self._core.send(self._now_s())):
+        while self._stream.has_room and (actions := self._core.send(self._now_s())):
             self._carry_out(actions)
         if self._core.is_idle:
             self.notice.end_calls()
         else:
-            self._runs.start()
+            self._stream.start()
         self._changed.set()
 
     def _carry_out(self, actions: Iterable[Action]) -> None:
@@ -307,11 +307,11 @@ class CallDriver:
             await self._until_answered(partial(self.shared_blobs.store, blobs))
         except Exception as error:  # of any type: otherwise the future would never end
             for call in calls:
-                self._core.end(call)
+                self._core.remove(call)
                 self._completer.fail(call.future, error)
         else:
             for call in calls:
-                self._core.on_stored(call)
+                self._core.on_uploaded(call)
         # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
         asyncio.get_running_loop().call_soon(self.send)
 
@@ -339,7 +339,7 @@ class CallDriver:
             await asyncio.sleep(pause.next_delay())
 
     async def _in_turn(self, transfer: Callable[[], Awaitable[T]]) -> T:
-        """Transfer a blob, but at most BLOBS_AT_ONCE at the same time. Otherwise they could be slow and time out."""
+        """Transfer a blob, but at most MAX_CONCURRENT_TRANSFERS at the same time. Otherwise they could be slow and time out."""
         async with self._blobs:
             return await transfer()
 
@@ -370,8 +370,8 @@ class CallDriver:
     async def _send_cancels(self) -> None:
         try:
             while self._to_cancel:
-                request = pb.CancelRequest(ids=self._to_cancel[:CANCELS_AT_ONCE])
-                del self._to_cancel[:CANCELS_AT_ONCE]
+                request = pb.CancelRequest(ids=self._to_cancel[:CANCEL_BATCH_SIZE])
+                del self._to_cancel[:CANCEL_BATCH_SIZE]
                 with contextlib.suppress(errors.ClusterLost):  # every future has failed already
                     await self._until_answered(
                         partial(self._sender.call, lambda s: s.scheduler.Cancel, request)
@@ -396,7 +396,7 @@ class CallDriver:
         """See `connection.Observer`."""
         actions = self._core.on_response(response, self._now_s())
         is_served = bool(response.ended or response.replies or response.answers) and not any(
-            isinstance(action, call_core.Leave) for action in actions
+            isinstance(action, call_core.Reconnect) for action in actions
         )
         if is_served:
             self.heard()
@@ -414,7 +414,7 @@ class CallDriver:
 
     def interrupted(self, why: errors.Unavailable) -> None:
         """Fail all futures if no node has answered for `unreachable_timeout_s` seconds."""
-        self._core.why = more_useful(self._core.why, why)
+        self._core.last_error = more_useful(self._core.last_error, why)
         if self._now_s() - self._heard_at_s >= self._unreachable_timeout_s:
             self._fail_all(why)
 
@@ -425,9 +425,9 @@ class CallDriver:
 
     # --- results ------------------------------------------------------------------------------------------------------
 
-    def _report(self, action: call_core.Report) -> None:
+    def _report(self, action: call_core.ReportStatus) -> None:
         if action.is_running:
-            futures.begin(action.call.future)
+            futures.mark_running(action.call.future)
         else:
             self.note_python(action.call.future.task_id or "", action.call.template)
         # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
@@ -455,7 +455,7 @@ class CallDriver:
         elif isinstance(answer, Exception):
             self._completer.fail(submitted.future, answer)
 
-    def _end_call(self, action: call_core.End) -> None:
+    def _end_call(self, action: call_core.FinishCall) -> None:
         """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
         self.latest = action.end.task_id, action.end.request_id
         if self.uploads.unsubmitted:
@@ -491,7 +491,7 @@ class CallDriver:
         else:
             self.complete(call.future, end, data)
         finally:
-            self._core.end(call)
+            self._core.remove(call)
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -518,7 +518,7 @@ class CallDriver:
         ]
         for task in stopped:
             task.cancel()
-        return [*stopped, *self._runs.stop()]
+        return [*stopped, *self._stream.stop()]
 
     async def _flush_cancels(self) -> None:
         """Wait until the cluster has cancelled all calls that were cancelled in this process."""
@@ -530,7 +530,7 @@ class CallDriver:
 
     def _give_up(self, because: Callable[[Call | Request], errors.RaftdError]) -> None:
         self._empty_inbox()
-        for submitted in self._core.end_all():
+        for submitted in self._core.remove_all():
             self._answer(submitted, because(submitted))
         self._expire_at(math.inf)
         self.notice.end_calls()

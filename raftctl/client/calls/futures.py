@@ -25,7 +25,7 @@ from raftd.tasks import call_warnings
 T = TypeVar("T")
 
 
-class Owner(Protocol):
+class FutureOwner(Protocol):
     """What a future needs from the client that has created it."""
 
     def cancelled(self, future: Future[Any]) -> None:
@@ -49,7 +49,7 @@ class Future(concurrent.futures.Future[T]):
         task_id: the task that runs the call; None until the cluster has accepted it.
     """
 
-    def __init__(self, owner: Owner | None = None) -> None:
+    def __init__(self, owner: FutureOwner | None = None) -> None:
         super().__init__()
         self.task_id: str | None = None
         self._cancel_was_notified = False  # whether `concurrent.futures.wait` was told about the cancellation
@@ -153,7 +153,7 @@ class Future(concurrent.futures.Future[T]):
             )
 
 
-def without_futures(
+def extract_futures(
     args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any], list[concurrent.futures.Future[Any]]]:
     """Replace each future among the arguments by a `pickling.FutureValue`. Return the new arguments and the futures."""
@@ -173,7 +173,7 @@ def _wake(ended: asyncio.Future[None]) -> None:
         ended.set_result(None)
 
 
-async def completed(
+async def iter_completed(
     futures: Iterable[Future[T]], timeout_s: float | None = None
 ) -> AsyncGenerator[Future[T], None]:
     """Yield each future when it has ended.
@@ -220,21 +220,21 @@ async def completed(
         yield future
 
 
-async def settled(
+async def wait_all(
     futures: Sequence[Future[Any]], *, return_exceptions: bool, timeout_s: float | None
 ) -> Sequence[Future[Any]]:
     """Wait until all futures have ended, and return them.
 
     If one fails and `return_exceptions` is False, return only that one, at once.
     """
-    async with contextlib.aclosing(completed(futures, timeout_s)) as ended:
+    async with contextlib.aclosing(iter_completed(futures, timeout_s)) as ended:
         async for future in ended:
             if not return_exceptions and (future.cancelled() or future.exception() is not None):
                 return (future,)
     return futures
 
 
-def outcomes(futures: Sequence[Future[Any]], *, return_exceptions: bool) -> list[Any]:
+def collect_results(futures: Sequence[Future[Any]], *, return_exceptions: bool) -> list[Any]:
     """Return the results of ended futures.
 
     If a call has failed, raise its exception. With `return_exceptions`, return the exception instead of a result.
@@ -316,7 +316,7 @@ class Completer:
             del step  # `step` contains a result: free its memory before waiting for the next step
 
 
-def begin(future: Future[Any]) -> None:
+def mark_running(future: Future[Any]) -> None:
     """Mark a future as running, unless it has ended.
 
     Call this function and `notify_cancelled` on the same thread: they use `_cancel_was_notified` without a lock.

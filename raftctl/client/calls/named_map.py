@@ -20,7 +20,7 @@ from raftctl.client import errors, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import FIRST_PAUSE_S, LONGEST_PAUSE_S, MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import new_request_id, note_age
+from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.program.runtime_env import SentSurroundings
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)  # without other settings, Python prints its w
 T = TypeVar("T")
 
 
-class NamedMaps:
+class MapRegistry:
     """The named maps of one client, and what they need of it.
 
     Attributes:
@@ -90,7 +90,7 @@ class NamedMaps:
 class NamedMap:
     """The futures of one named map. The private methods run on the client's event loop."""
 
-    def __init__(self, maps: NamedMaps, name: str, count: int) -> None:
+    def __init__(self, maps: MapRegistry, name: str, count: int) -> None:
         self._maps = maps
         self._calls = maps.calls
         self._name = name
@@ -238,7 +238,7 @@ class NamedMap:
         answer = await self._maps.sender.call(
             lambda s: s.scheduler.Submit,
             pb.SubmitRequest(submissions=[message]),
-            before_try=lambda request: note_age(request.submissions[0]),
+            before_try=lambda request: set_request_age(request.submissions[0]),
         )
         try:
             return wire.accepted_or_raise(answer.replies[0])
@@ -294,7 +294,7 @@ class NamedMap:
             return
         future.task_id = task.task_id
         if task.state is TaskState.RUNNING:
-            futures.begin(future)
+            futures.mark_running(future)
         elif task.state in (TaskState.FAILED, TaskState.CANCELLED) and number < self._first_number:
             self._doubtful[index] = task
         elif task.state.terminal:

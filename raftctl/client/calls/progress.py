@@ -31,10 +31,10 @@ from raftctl.client.pickling import RemoteTraceback
 if TYPE_CHECKING:
     from rich.text import Text
 
-WIDTH = 20
+BAR_WIDTH = 20
 
 
-def bar(fraction: float, width: int, colour: str = "cyan") -> Text:
+def render_bar(fraction: float, width: int, colour: str = "cyan") -> Text:
     """Return a bar that is `width` columns long. Its empty part is a thinner line, also visible without colours."""
     from rich.text import Text
 
@@ -43,7 +43,7 @@ def bar(fraction: float, width: int, colour: str = "cyan") -> Text:
     return Text(filled, style=colour).append("─" * (width - len(filled)), style="bright_black")
 
 
-def rough_time(seconds: float) -> str:
+def format_rough_duration(seconds: float) -> str:
     """Return a duration, rounded to one unit: ``40 s``, ``3 min``, ``2 h``."""
     if seconds < 60:
         return f"{max(round(seconds), 1)} s"
@@ -61,7 +61,7 @@ class TaskProgress:
     """
 
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
-        self.is_cut_off = False  # whether this program no longer learns how the other tasks end
+        self.is_disconnected = False  # whether this program no longer learns how the other tasks end
         self._name = name
         self._total = total
         self._now_s = now_s
@@ -71,15 +71,15 @@ class TaskProgress:
         self._first: tuple[float, int] | None = None
         self._latest_s = 0.0  # when the number of ended tasks changed last
 
-    def update(self, *, ended: int, running: int, failed: int, paused: bool = False) -> None:
-        """Set how many tasks have ended in any way, how many run now, and how many have failed."""
+    def update(self, *, finished: int, running: int, failed: int, paused: bool = False) -> None:
+        """Set how many tasks have finished in any way, how many run now, and how many have failed."""
         now_s = self._now_s()
         self._paused = paused
         if self._first is None or paused:  # the time of a pause says nothing about the speed
-            self._first = now_s, ended
-        if ended != self._ended:
+            self._first = now_s, finished
+        if finished != self._ended:
             self._latest_s = now_s
-        self._ended, self._running, self._failed = ended, running, failed
+        self._ended, self._running, self._failed = finished, running, failed
 
     def _left_s(self) -> float | None:
         """Return the time until the last task ends, if the next tasks end as fast as those before; None if unknown."""
@@ -93,23 +93,23 @@ class TaskProgress:
         from rich.text import Text
 
         line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
-        line.append_text(bar(self._ended / self._total if self._total else 1.0, WIDTH))
+        line.append_text(render_bar(self._ended / self._total if self._total else 1.0, BAR_WIDTH))
         line.append(f" {self._ended}/{self._total}, ")
-        line.append("" if self.is_cut_off else f"{self._running} running, ")
+        line.append("" if self.is_disconnected else f"{self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
-        if self.is_cut_off:
+        if self.is_disconnected:
             return line.append("; no connection, but accepted calls go on")
         left_s = self._left_s()
         if self._paused:
             line.append(", paused", style="yellow")
         elif left_s is not None and self._ended < self._total:
-            line.append(f", {rough_time(left_s)} left")
+            line.append(f", {format_rough_duration(left_s)} left")
         return line
 
 
 T = TypeVar("T")
 
-REDRAWS = 4  # per second
+REFRESH_HZ = 4  # per second
 
 
 class CallProgress:
@@ -128,22 +128,22 @@ class CallProgress:
         error = None if future.cancelled() else future.exception()
         if isinstance(error, ClusterLost) and not isinstance(error.__cause__, RemoteTraceback):
             self._lost.append(None)
-            self._line.is_cut_off = True
+            self._line.is_disconnected = True
         elif error is not None:
             self._failed.append(None)
 
-    def look(self) -> TaskProgress:
+    def refresh(self) -> TaskProgress:
         """Return the line with the present counts."""
         unended = [future for future in self._alive if not future.done()]
         running = sum(future.running() for future in unended)
         self._line.update(
-            ended=self._total - len(unended) - len(self._lost), running=running, failed=len(self._failed)
+            finished=self._total - len(unended) - len(self._lost), running=running, failed=len(self._failed)
         )
         return self._line
 
 
 @contextlib.contextmanager
-def showing(progress: CallProgress) -> Iterator[None]:
+def show_progress(progress: CallProgress) -> Iterator[None]:
     """Show the progress of calls while the block runs, if stdout is a terminal or a notebook."""
     if (display := _notebook_display()) is not None:
         with _showing_in_notebook(progress, display):
@@ -152,7 +152,7 @@ def showing(progress: CallProgress) -> Iterator[None]:
     from rich.errors import LiveError
     from rich.live import Live
 
-    live = Live(get_renderable=progress.look, refresh_per_second=REDRAWS, transient=True)
+    live = Live(get_renderable=progress.refresh, refresh_per_second=REFRESH_HZ, transient=True)
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(LiveError):  # the program already shows a live display of rich
             stack.enter_context(live)
@@ -176,14 +176,14 @@ def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) ->
     """
 
     def line() -> dict[str, str]:
-        return {"text/plain": progress.look().__rich__().plain}
+        return {"text/plain": progress.refresh().__rich__().plain}
 
-    shown = display(line(), raw=True, display_id=True)
+    iter_with_progress = display(line(), raw=True, display_id=True)
     ended = threading.Event()
 
     def update() -> None:
-        while not ended.wait(1 / REDRAWS):
-            shown.update(line(), raw=True)
+        while not ended.wait(1 / REFRESH_HZ):
+            iter_with_progress.update(line(), raw=True)
 
     # The context says to which cell of the notebook the output belongs.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(update,), daemon=True)
@@ -193,10 +193,10 @@ def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) ->
     finally:
         ended.set()
         thread.join()
-        shown.update(line(), raw=True)
+        iter_with_progress.update(line(), raw=True)
 
 
-def shown(results: Iterator[T], progress: CallProgress) -> Generator[T]:
+def iter_with_progress(results: Iterator[T], progress: CallProgress) -> Generator[T]:
     """Yield the results of calls, and show the progress until all results were yielded."""
-    with showing(progress):
+    with show_progress(progress):
         yield from results

@@ -25,7 +25,7 @@ _ID = re.compile(r"([0-9a-f]{12})-[0-9a-f]{20}(?:-\d+)?")
 # This clock continues while the machine sleeps.
 _ELAPSED_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-MAX_BYTES = MAX_MESSAGE_BYTES - 64 * 1024
+MAX_SUBMISSION_BYTES = MAX_MESSAGE_BYTES - 64 * 1024
 """The size of the largest submission. The rest of a message is for what the client adds, such as the environment."""
 
 
@@ -68,13 +68,13 @@ def new_request_id() -> str:
     return f"{_date_ms():012x}-{next(_numbers[0]) % (1 << _ID_BITS):020x}"
 
 
-def is_new(request_id: str) -> bool:
+def is_generated_id(request_id: str) -> bool:
     """Return whether `new_request_id` made this id in this process, so that no user can have chosen it."""
     made = _ID.fullmatch(request_id)
     return made is not None and int(made.group(1), 16) >= _IMPORTED_MS
 
 
-def message_of(submission: Submission) -> pb.Submission:
+def encode_submission(submission: Submission) -> pb.Submission:
     """Return the message of a submission. Create a request id if it has none.
 
     Raises:
@@ -83,15 +83,15 @@ def message_of(submission: Submission) -> pb.Submission:
     """
     message = wire.submission_to_wire(submission)
     message.request_id = message.request_id or new_request_id()
-    if message.ByteSize() > MAX_BYTES:
+    if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(
-            f"the submission has {message.ByteSize():,} bytes, and the limit is {MAX_BYTES:,}",
+            f"the submission has {message.ByteSize():,} bytes, and the limit is {MAX_SUBMISSION_BYTES:,}",
             "store large data with `blob_put`, or send it as a file",
         )
     return message
 
 
-def messages_of(
+def encode_submissions(
     submissions: Sequence[Submission], surroundings: ProgramSurroundings
 ) -> tuple[Iterable[pb.Submission], Mapping[int, InvalidRequest], Mapping[str, bytes]]:
     """Convert submissions to messages.
@@ -107,7 +107,7 @@ def messages_of(
     invalid: dict[int, InvalidRequest] = {}
     for position, submission in enumerate(submissions):
         try:
-            messages[position] = message_of(submission)
+            messages[position] = encode_submission(submission)
         except InvalidRequest as error:
             invalid[position] = error
     blobs, failed = surroundings.add_to_all(messages, submissions)
@@ -117,7 +117,7 @@ def messages_of(
     return messages.values(), invalid, blobs
 
 
-def age_ms(request_id: str) -> int | None:
+def request_age_ms(request_id: str) -> int | None:
     """Return how many milliseconds ago `new_request_id` made this id, in this or an earlier process.
 
     Returns:
@@ -128,21 +128,21 @@ def age_ms(request_id: str) -> int | None:
     return None if age < 0 else age
 
 
-def note_age(request: pb.Submission | pb.Graph | pb.RetryItem) -> None:
+def set_request_age(request: pb.Submission | pb.Graph | pb.RetryItem) -> None:
     """Write into a request how old its request id is. Call this before every try, because the age grows.
 
     The cluster refuses ids that are too old (see the docstring of this module).
     """
-    age = age_ms(request.request_id)
+    age = request_age_ms(request.request_id)
     if age is None:
         request.ClearField("request_age_ms")
     else:
         request.request_age_ms = age
 
 
-BATCH_COUNT = 500
-BATCH_TASKS = 10_000  # the maximum number of tasks in one request; each task of an array counts
-BATCH_BYTES = 1024 * 1024
+MAX_BATCH_SIZE = 500
+MAX_BATCH_TASKS = 10_000  # the maximum number of tasks in one request; each task of an array counts
+MAX_BATCH_BYTES = 1024 * 1024
 
 
 class RequestBudget:
@@ -162,11 +162,13 @@ class RequestBudget:
         self._size_bytes += message.ByteSize()
         self._count += 1
         return self._count == 1 or (
-            self._count <= BATCH_COUNT and self._task_count <= BATCH_TASKS and self._size_bytes <= BATCH_BYTES
+            self._count <= MAX_BATCH_SIZE
+            and self._task_count <= MAX_BATCH_TASKS
+            and self._size_bytes <= MAX_BATCH_BYTES
         )
 
 
-def in_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submission]]:
+def split_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submission]]:
     """Split submissions into batches, each of which fits into one request."""
     start, room = 0, RequestBudget()
     for end, submission in enumerate(submissions):

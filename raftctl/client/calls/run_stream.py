@@ -18,10 +18,10 @@ from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
 
-LINGER_S = 10.0  # keep an idle connection this long: the next submission often comes soon
+IDLE_TIMEOUT_S = 10.0  # keep an idle connection this long: the next submission often comes soon
 
 
-class Observer(Protocol):
+class StreamObserver(Protocol):
     """Uses the connection. Its methods are called on the event loop and must not block."""
 
     @property
@@ -58,7 +58,7 @@ class RunStream:
         observer: sends and receives the messages.
     """
 
-    def __init__(self, router: Router, observer: Observer) -> None:
+    def __init__(self, router: Router, observer: StreamObserver) -> None:
         self._router = router
         self._observer = observer
         self._received_at_s = 0.0
@@ -71,7 +71,7 @@ class RunStream:
 
     @property
     def has_room(self) -> bool:
-        """Whether `write` can be called now. If not, `Observer.send` is called later.
+        """Whether `write` can be called now. If not, `StreamObserver.send` is called later.
 
         There is no room while a message is being written. So calls collect in the core, and share the next message.
         """
@@ -92,7 +92,7 @@ class RunStream:
         if self._serving is None:
             self._serving = asyncio.create_task(self._serve())
 
-    def leave(self, why: Exception) -> None:
+    def reconnect(self, why: Exception) -> None:
         """End the connection with this error, and use the next node."""
         if not self._end.done():
             self._end.set_exception(why)
@@ -160,10 +160,10 @@ class RunStream:
             self._observer.interrupted(why)
 
     async def _until_idle(self) -> None:
-        """Return when the stream was not needed for `LINGER_S` seconds."""
+        """Return when the stream was not needed for `IDLE_TIMEOUT_S` seconds."""
         while True:
-            await asyncio.sleep(LINGER_S)
-            if self._observer.is_idle and time.monotonic() - self._received_at_s >= LINGER_S:
+            await asyncio.sleep(IDLE_TIMEOUT_S)
+            if self._observer.is_idle and time.monotonic() - self._received_at_s >= IDLE_TIMEOUT_S:
                 return
 
     # --- messages -----------------------------------------------------------------------------------------------------

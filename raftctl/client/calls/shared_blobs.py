@@ -11,10 +11,10 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef
 
-CONFIRM_S = 30.0
+CACHE_TTL_S = 30.0
 """How long a client relies on a blob that it has stored. The cluster keeps unused blobs for at least a minute."""
 
-REMEMBERED_COUNT = 1000
+CACHE_PRUNE_SIZE = 1000
 """With this many stored blobs, forget those that must be confirmed again."""
 
 
@@ -26,7 +26,7 @@ class CallStore(BlobStore):
         await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
 
 
-class SharedBlobs:
+class CallBlobStore:
     """Stores each blob once, and again if the cluster may have deleted it since.
 
     Args:
@@ -41,7 +41,7 @@ class SharedBlobs:
 
     def are_stored(self, digests: Iterable[str]) -> bool:
         """Return whether the cluster certainly has all these blobs."""
-        oldest_s = time.monotonic() - CONFIRM_S
+        oldest_s = time.monotonic() - CACHE_TTL_S
         return all(self._stored_at_s.get(digest, oldest_s) > oldest_s for digest in digests)
 
     def forget(self, digests: Iterable[str]) -> None:
@@ -78,7 +78,7 @@ class SharedBlobs:
 
     def _note(self, digest: str) -> None:
         """Record that a blob was stored now."""
-        if len(self._stored_at_s) >= REMEMBERED_COUNT:
+        if len(self._stored_at_s) >= CACHE_PRUNE_SIZE:
             self._stored_at_s = {
                 one: at_s for one, at_s in self._stored_at_s.items() if self.are_stored([one])
             }

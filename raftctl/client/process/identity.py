@@ -12,12 +12,12 @@ from raftd.tasks import surroundings
 _names: dict[int, str] = {}  # by process id, so that a fork gets its own name
 
 
-def new_name() -> str:
-    """Return a new name for a program; see `program_name`."""
+def new_program_id() -> str:
+    """Return a new name for a program; see `current_program_id`."""
     return f"{os.urandom(8).hex()}.{os.getpid()}"
 
 
-def program_name() -> str:
+def current_program_id() -> str:
     """Return the name of this program, which all of its tasks contain.
 
     It is a random text, and the id of this process after a dot. A fork has another name. But functions that a function
@@ -25,7 +25,7 @@ def program_name() -> str:
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return surroundings.entered()[0] or _names.get(pid) or _names.setdefault(pid, new_name())
+    return surroundings.entered()[0] or _names.get(pid) or _names.setdefault(pid, new_program_id())
 
 
 class ForkGuard:
@@ -45,13 +45,13 @@ class ForkGuard:
         self._pid = os.getpid()
 
     @property
-    def is_here(self) -> bool:
+    def is_owner(self) -> bool:
         """Whether this process created the client."""
         return os.getpid() == self._pid
 
     def check(self) -> None:
         """Raise RaftdError if this process is a fork of the process that created the client."""
-        if not self.is_here:
+        if not self.is_owner:
             raise errors.RaftdError(
                 f"a client cannot be used after fork(): this client was created in process {self._pid}",
                 "create a client in the child process",

@@ -39,7 +39,7 @@ class LoopThread:
 
         Does nothing in a fork of the process that created the loop.
         """
-        if not self._home.is_here:
+        if not self._home.is_owner:
             return
         with self._ending:
             if self._closing:
@@ -106,6 +106,6 @@ class LoopThread:
         finally:
             # If the caller does not use all items, the garbage collector ends this iterator. It may do so on the thread
             # of the event loop, which cannot wait for itself. Then the loop closes `items` later.
-            if self._home.is_here and threading.current_thread() is not self._thread:
+            if self._home.is_owner and threading.current_thread() is not self._thread:
                 with contextlib.suppress(errors.ClientClosed):  # the loop has stopped and closed `items`
                     self.run(close())

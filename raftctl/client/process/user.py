@@ -8,7 +8,7 @@ from functools import cache
 
 
 @cache
-def user_name() -> str:
+def current_user() -> str:
     """Return the name of the user who runs this program; the user's number if it has no name."""
     try:
         name = getpass.getuser()

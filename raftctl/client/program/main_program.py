@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftctl.client.parts import pickle_call
-from raftctl.client.process.identity import new_name
+from raftctl.client.process.identity import new_program_id
 from raftd.tasks.surroundings import MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
@@ -121,7 +121,7 @@ class ExecutorSetup:
     def __init__(
         self, imports_main: bool, initializer: Callable[..., object] | None, initargs: Iterable[Any]
     ) -> None:
-        self.program = new_name()
+        self.program = new_program_id()
         # A function that has the main file has no definitions, so the functions that it submits need the file, too.
         inherited = (entered()[1] or MainProgram()).setup.source
         self._source = inherited or (_main_source() if imports_main else b"")

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Submission
-from raftctl.client.process.identity import program_name
+from raftctl.client.process.identity import current_program_id
 from raftctl.client.program.main_program import MAIN, ExecutorSetup
 from raftctl.client.program.modules import PROGRAM
 from raftctl.client.program.process_limits import process_limits
@@ -94,7 +94,7 @@ class SentSurroundings(Record):
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables and files to the message of a submission, and the name of this program."""
-        message.program = self.program or program_name()
+        message.program = self.program or current_program_id()
         if self.env:
             message.env.update(self.env)
         if self.files:
@@ -316,7 +316,7 @@ class ProgramSurroundings:
         groups: dict[_Options, dict[int, _Variables]] = {}
         for position, message in messages.items():
             if not _has_surroundings(submission := submissions[position]):
-                message.program = program_name()
+                message.program = current_program_id()
                 continue
             try:
                 options = _options_of(submission)

@@ -14,7 +14,7 @@ from grpc import aio
 from msgspec.structs import replace
 
 from raftctl.client import errors
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from raftctl.client.routing.addresses import AddressBook
 from raftctl.client.routing.rpc_errors import error_of
 from raftctl.discovery.endpoints import Endpoints
@@ -134,7 +134,7 @@ class ChannelPool:
         # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
         self._uses_attempts = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempts and _runs_function()
-        self._sender = (("raftd-version", __version__), ("raftd-user", quote(user_name())))
+        self._sender = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
         self._encryption = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
         self._replaced: list[Stubs] = []  # of earlier signing keys; calls may still use them

@@ -12,7 +12,7 @@ from raftctl.cli.programs import as_program
 from raftctl.cli.suggestions import as_run
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.requests import in_batches, is_new
+from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.models import Accepted, Graph, Job, Submission
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import (
@@ -143,7 +143,7 @@ async def send(
         if isinstance(work, Graph):
             replies.append(await client.submit_graph(work))
         else:
-            for batch in in_batches(work if isinstance(work, list) else [work]):
+            for batch in split_batches(work if isinstance(work, list) else [work]):
                 replies += await client.submit_many(batch)
     except asyncio.CancelledError:
         what = unknown() if isinstance(work, list) else "the cluster may have accepted the submission"
@@ -184,7 +184,7 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows
         # the id, but for the user this is a new task.
-        is_known = accepted[0].duplicate and not is_new(accepted[0].request_id)
+        is_known = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
         text = format_submitted(accepted[0]) + (
             " (already known; nothing new was submitted)" if is_known else ""
         )

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import count_of
 from raftctl.cli.runner import task_group
-from raftctl.client.async_client import PAGE_COUNT, READS_AT_ONCE, AsyncClient
+from raftctl.client.async_client import MAX_CONCURRENT_READS, PAGE_SIZE, AsyncClient
 from raftctl.client.errors import EVICTED, TaskNotFound
 from raftctl.client.models import Task
 
@@ -16,8 +16,8 @@ async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: boo
     """Return those of the tasks that have a record, in this order. Raises TaskNotFound if none has one."""
     found = {
         task.task_id: task
-        for start in range(0, len(task_ids), PAGE_COUNT)
-        async for task in client.tasks(task_ids=task_ids[start : start + PAGE_COUNT], stale=stale)
+        for start in range(0, len(task_ids), PAGE_SIZE)
+        async for task in client.tasks(task_ids=task_ids[start : start + PAGE_SIZE], stale=stale)
     }
     if not found:
         return [await client.task(task_id, stale=stale) for task_id in task_ids]  # the node says why
@@ -50,8 +50,10 @@ async def read_each(
 
     No request is open while the caller prints. A reader such as `less` can block it until the request has timed out.
     """
-    for start in range(0, len(tasks), READS_AT_ONCE):
+    for start in range(0, len(tasks), MAX_CONCURRENT_READS):
         async with task_group() as group:
-            reads = [(task, group.create_task(read(task))) for task in tasks[start : start + READS_AT_ONCE]]
+            reads = [
+                (task, group.create_task(read(task))) for task in tasks[start : start + MAX_CONCURRENT_READS]
+            ]
         for task, reading in reads:
             yield task, reading.result()

@@ -15,7 +15,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import alongside
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.progress import WIDTH, TaskProgress, bar, rough_time
+from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, format_rough_duration, render_bar
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.commands.waiting.bulk_read import read_tasks
@@ -104,7 +104,7 @@ def _make_totals_poller(
         total = len(task_ids) + sum(job.total for job in jobs)
         line = line or TaskProgress(ids[0] if len(ids) == 1 else count_of(total, "task"), total)
         line.update(
-            ended=len(tasks) + sum(job.ended for job in jobs),
+            finished=len(tasks) + sum(job.ended for job in jobs),
             running=len(running) + sum(job.running for job in jobs),
             failed=sum(task.state is TaskState.FAILED for task in tasks) + sum(job.failed for job in jobs),
             paused=bool(paused) or any(job.paused for job in jobs),
@@ -124,10 +124,10 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
         return Text((await client.explain(task_id)).summary, no_wrap=True, overflow="ellipsis")
     line = Text(f"{task_id} ", no_wrap=True, overflow="ellipsis")
     if row.progress is not None:
-        line.append_text(bar(row.progress, WIDTH)).append(f" {row.progress:.0%}, {row.node}")
+        line.append_text(render_bar(row.progress, BAR_WIDTH)).append(f" {row.progress:.0%}, {row.node}")
     else:
         line.append(f"runs on {row.node}")
-    line.append(f", {rough_time(row.elapsed_ms / 1000)}")
+    line.append(f", {format_rough_duration(row.elapsed_ms / 1000)}")
     return line.append(f", {row.message}" if row.message else "")
 
 
@@ -140,7 +140,7 @@ async def _refresh_loop(look: ProgressPoller, show: Callable[[RenderableType], N
             show(await look())
             since_s = time.monotonic()
         except Unavailable as error:
-            silent = f"no answer for {rough_time(time.monotonic() - since_s)}: {error.message}"
+            silent = f"no answer for {format_rough_duration(time.monotonic() - since_s)}: {error.message}"
             show(Text(silent, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
             return  # stop updating the progress; the command gets the same error, and reports it

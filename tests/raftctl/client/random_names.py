@@ -80,7 +80,7 @@ async def check(client: AsyncClient, state: State, random: Random, rounds: int) 
 
 
 if __name__ == "__main__":
-    async_client.PAGE_COUNT = 3  # the state can change between two pages
+    async_client.PAGE_SIZE = 3  # the state can change between two pages
     works, (seed, total) = Works(), map(int, sys.argv[1:])
     works._loop.run_until_complete(
         check(works._client._async, works._servers[0].member.state, Random(seed), total)

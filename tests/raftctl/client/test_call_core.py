@@ -12,25 +12,25 @@ from hypothesis import strategies as st
 
 from raftctl.client import errors
 from raftctl.client.calls.core import (
-    FIRST_PAUSE_S,
-    LONGEST_LINGER_S,
-    OVERLOADED_PAUSE_S,
+    INITIAL_BACKOFF_S,
+    MAX_LINGER_S,
+    OVERLOAD_BACKOFF_S,
     Action,
-    Answer,
     Call,
     CallCore,
     CancelTask,
-    End,
-    Leave,
-    Report,
+    FinishCall,
+    Reconnect,
+    ReportStatus,
     Request,
+    Resolve,
     Send,
+    SetTimer,
     Stage,
-    Store,
-    Wake,
+    UploadBlobs,
 )
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import BATCH_BYTES
+from raftctl.client.calls.requests import MAX_BATCH_BYTES
 from raftctl.client.parts import PickledCall
 from raftd.pb import scheduler_pb2 as pb
 from tests.support import EFFORT
@@ -119,7 +119,7 @@ def test_calls_are_sent_in_order_while_there_is_room() -> None:
     assert world.take_sent() == [[first, second]]
     assert calls[2].request_id == "", "its age counts from when it is sent"
     world.receive(pb.RunResponse(ended=[ended(first), ended(first)]))
-    assert [type(action) for action in world.take_done()] == [End], "each end is reported once"
+    assert [type(action) for action in world.take_done()] == [FinishCall], "each end is reported once"
     assert world.take_sent() == [[calls[2].request_id]]
 
 
@@ -140,11 +140,11 @@ def test_blobs_are_stored_before_a_call_is_sent_and_the_order_is_kept() -> None:
     world = CallWorld()
     calls = [world.call("a"), world.call("a"), world.call()]
     world.connect()
-    assert world.take_done() == [Store(calls[:2])]
+    assert world.take_done() == [UploadBlobs(calls[:2])]
     assert world.take_sent() == [[calls[2].request_id]]
     world.stored.add("a")
     for call in calls[:2]:
-        world.core.on_stored(call)
+        world.core.on_uploaded(call)
     world.send()
     assert world.take_sent() == [[calls[0].request_id, calls[1].request_id]]
 
@@ -153,7 +153,7 @@ def test_calls_with_different_blobs_are_stored_independently() -> None:
     world = CallWorld()
     calls = [world.call("a"), world.call("b"), world.call("b")]
     world.connect()
-    assert world.take_done() == [Store(calls[:1]), Store(calls[1:])]
+    assert world.take_done() == [UploadBlobs(calls[:1]), UploadBlobs(calls[1:])]
 
 
 def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
@@ -165,7 +165,7 @@ def test_a_full_queue_gets_only_as_many_calls_as_it_had_room_for() -> None:
     world.take_sent()
     world.receive(pb.RunResponse(replies=replies))
     assert world.take_sent() == []
-    world.now_s += FIRST_PAUSE_S
+    world.now_s += INITIAL_BACKOFF_S
     world.receive(pb.RunResponse(ended=[ended(calls[0].request_id)]))
     assert world.take_sent() == [[calls[10].request_id, calls[11].request_id]]
 
@@ -179,7 +179,7 @@ def test_a_refused_call_keeps_its_request_id() -> None:
     world.core.on_disconnected()
     world.connect()
     world.receive(pb.RunResponse(replies=[refused(first, "overloaded")]))
-    world.now_s += FIRST_PAUSE_S
+    world.now_s += INITIAL_BACKOFF_S
     world.send()
     assert world.take_sent() == [[first], [first]]
 
@@ -208,13 +208,13 @@ def test_a_call_whose_record_was_deleted_fails() -> None:
     world.take_done()
     world.receive(pb.RunResponse(missing=[f"t-{call.request_id}"]))
     [answer] = world.take_done()
-    assert isinstance(answer, Answer)
-    assert isinstance(answer.answer, errors.TaskNotFound)
+    assert isinstance(answer, Resolve)
+    assert isinstance(answer.outcome, errors.TaskNotFound)
 
 
 def test_large_calls_do_not_share_a_message() -> None:
     world = CallWorld()
-    calls = [world.call(payload=bytes(BATCH_BYTES // 2)) for _ in range(3)]
+    calls = [world.call(payload=bytes(MAX_BATCH_BYTES // 2)) for _ in range(3)]
     world.connect()
     assert world.take_sent() == [[call.request_id] for call in calls]
 
@@ -248,15 +248,15 @@ def test_calls_wait_for_each_other_while_the_cluster_has_many() -> None:
         calls[0].future.cancel()
         world.take(world.core.cancel(calls[0].future))
         assert world.take_sent() == []
-        assert world.take_done() == [Wake(world.now_s + LONGEST_LINGER_S)]
-        world.now_s += LONGEST_LINGER_S - early_s
+        assert world.take_done() == [SetTimer(world.now_s + MAX_LINGER_S)]
+        world.now_s += MAX_LINGER_S - early_s
         world.send()
         assert world.take_sent() == [[call.request_id for call in calls[1:]]]
 
 
 def test_a_call_does_not_wait_after_a_pause_or_when_the_others_have_ended() -> None:
     world = busy_world()
-    world.now_s += LONGEST_LINGER_S
+    world.now_s += MAX_LINGER_S
     call = world.call()
     world.send()
     assert world.take_sent() == [[call.request_id]]
@@ -277,17 +277,17 @@ def test_requests_are_collected_until_the_last_message_is_answered() -> None:
     world.send()
     forgotten, last = world.request(), world.request()
     world.request()
-    world.core.end(forgotten)
+    world.core.remove(forgotten)
     world.send()
     assert world.take_sent() == [["request-1"]]
     answer = pb.SubmitResponse(number=1, replies=[refused("request-1", "queue_full")])
     world.receive(pb.RunResponse(answers=[answer]))
     [done] = world.take_done()
-    assert isinstance(done, Answer)
-    assert isinstance(done.answer, errors.QueueFull), "the caller decides whether to wait for room"
+    assert isinstance(done, Resolve)
+    assert isinstance(done.outcome, errors.QueueFull), "the caller decides whether to wait for room"
     assert world.take_sent() == [["request-3", "request-4"]]
     world.core.on_disconnected()
-    world.core.end(last)
+    world.core.remove(last)
     world.connect()
     assert world.take_sent() == [["request-4"]], "it had no answer"
 
@@ -300,9 +300,9 @@ def test_an_overloaded_leader_gets_nothing_for_a_while() -> None:
     world.take_sent()
     answer = pb.SubmitResponse(number=1, replies=[refused("request-1", "overloaded")])
     world.receive(pb.RunResponse(answers=[answer]))
-    assert isinstance(world.core.why, errors.Overloaded)
+    assert isinstance(world.core.last_error, errors.Overloaded)
     assert world.take_sent() == []
-    world.now_s += OVERLOADED_PAUSE_S
+    world.now_s += OVERLOAD_BACKOFF_S
     world.send()
     assert world.take_sent() == [["request-1"]]
 
@@ -370,21 +370,21 @@ class RandomWorld(CallWorld):
                     again = {one.request_id for one in action.message.submit.submissions} & self.answered
                     assert not again, "nothing is sent again after its answer"
                     self.requests.append(action.message)
-                case Store():
+                case UploadBlobs():
                     self.storing += action.calls
-                case End():
+                case FinishCall():
                     if action.call.stage is Stage.FETCHING:
                         self.fetching.append(action.call)
                     else:
                         self.outcomes[action.call] += 1
-                case Answer():
-                    self.outcomes[action.submitted] += 1
+                case Resolve():
+                    self.outcomes[action.operation] += 1
                 case CancelTask():
                     self.cancelled.add(action.task_id)
                     self.tasks[action.task_id.removeprefix("t-")] = True
-                case Leave():
+                case Reconnect():
                     self._disconnect()
-                case Report():
+                case ReportStatus():
                     assert action.call.future.task_id
 
     def _cancel(self) -> None:
@@ -410,13 +410,13 @@ class RandomWorld(CallWorld):
     def _store(self) -> None:
         if self.storing:
             self.stored.add("a")
-            self.core.on_stored(self.storing.pop(0))
+            self.core.on_uploaded(self.storing.pop(0))
 
     def _fetch(self) -> None:
         if self.fetching:
             call = self.fetching.pop()
             self.outcomes[call] += 1
-            self.core.end(call)
+            self.core.remove(call)
 
     def _accept(self) -> None:
         self._handle(["accepted"])

@@ -23,7 +23,7 @@ from raftctl.client.calls import core as call_core
 from raftctl.client.calls import driver as calls_module
 from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import message_of, new_request_id
+from raftctl.client.calls.requests import encode_submission, new_request_id
 from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import ProgramSurroundings
 from raftctl.client.sync_client import Client
@@ -592,7 +592,7 @@ def test_an_unknown_outcome_makes_no_second_task(cluster: ThreadedCluster, clien
 def test_a_full_queue_is_waited_for(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_core, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(call_core, "INITIAL_BACKOFF_S", 0.01)
     full = Failure("queue_full", status=grpc.StatusCode.RESOURCE_EXHAUSTED)
     cluster.nodes["n1"].failures["Submit"] = [full, full]
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
@@ -688,7 +688,7 @@ async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -
     """All of them share one timer."""
     async with AsyncClient(cluster.endpoints) as client:
         cluster.nodes["n1"].hangs.add("Submit")
-        message = message_of(Submission("noop"))
+        message = encode_submission(Submission("noop"))
         long, middle, short = (
             asyncio.create_task(client._calls.submit([message], timeout_s))
             for timeout_s in (3_600, 0.2, 0.05)
@@ -712,7 +712,7 @@ def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: Functions
     with Client(cluster.endpoints) as client:
         # The first call also stores a blob with the environment of this program. Do not count it below.
         client.call(len, b"").result(DEADLINE_S)
-        count = cluster.asked("BlobPut") + calls_module.BLOBS_AT_ONCE
+        count = cluster.asked("BlobPut") + calls_module.MAX_CONCURRENT_TRANSFERS
         cluster.nodes["n1"].hangs.add("BlobPut")
         client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
         wait_until(lambda: cluster.asked("BlobPut") >= count, DEADLINE_S, "the first are being sent")
@@ -732,7 +732,7 @@ def test_calls_that_failed_are_not_sent_later(
         cluster.refuse(method, None)
         client._calls._sender.timeout_s = client._calls._unreachable_timeout_s = DEADLINE_S
         assert client.call(add, 1, 2).result(DEADLINE_S) == 3
-        wait_until(lambda: not client._calls.under_way, DEADLINE_S, "no transfers are in progress")
+        wait_until(lambda: not client._calls.pending_count, DEADLINE_S, "no transfers are in progress")
         assert len(cluster.tasks) == 1
 
 
@@ -747,7 +747,7 @@ def test_a_failed_call_is_not_sent_with_the_next_one(cluster: ThreadedCluster, c
     with pytest.raises(errors.RaftdError, match="scripted"):
         client.call(add, 1, 2).result(DEADLINE_S)
     assert client.call(add, 3, 4).result(DEADLINE_S) == 7
-    wait_until(lambda: not client._calls.under_way, DEADLINE_S, "no transfers are in progress")
+    wait_until(lambda: not client._calls.pending_count, DEADLINE_S, "no transfers are in progress")
     assert len(cluster.tasks) == 1
 
 
@@ -788,7 +788,7 @@ def test_closing_fails_calls_whose_results_are_being_downloaded(
 async def test_an_idle_stream_is_closed(
     cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "LINGER_S", 0.05)
+    monkeypatch.setattr(connection, "IDLE_TIMEOUT_S", 0.05)
     async with client_of(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         await eventually(lambda: cluster.connected() == 0, DEADLINE_S, "it is closed")

@@ -417,7 +417,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
 
 
 async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 10)
+    monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 10)
     async with client_of(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
@@ -428,7 +428,7 @@ async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: py
 async def test_tasks_are_listed_by_their_ids_in_one_call(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.async_client.PAGE_COUNT", 2)
+    monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 2)
     async with client_of(cluster) as client:
 
         async def listed(*ids: str) -> list[str]:

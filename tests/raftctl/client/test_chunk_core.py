@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.chunk_core import HOLD_S, MAX_SIZE, WIDTH, ChunkCore
+from raftctl.client.calls.chunk_core import MAX_CHUNK_SIZE, STRIPE_WIDTH, WINDOW_DOUBLING_S, ChunkCore
 from raftd.tasks.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
 
@@ -18,23 +18,23 @@ QUICK_S = 0.00001
 TASK_S = 0.002  # what a task costs in addition to its calls
 
 
-def core_with(count: int, max_open: int = 10_000) -> ChunkCore[int]:
-    core = ChunkCore[int](max_open)
-    core.waiting.extend(range(count))
-    core.is_complete = True
+def core_with(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
+    core = ChunkCore[int](max_in_flight)
+    core.pending.extend(range(count))
+    core.is_flushed = True
     return core
 
 
-def play(calls_s: Sequence[float], slots: int, max_open: int = 10_000) -> tuple[float, list[list[int]]]:
+def play(calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000) -> tuple[float, list[list[int]]]:
     """Run calls that take these times. Return when the last one has ended, and the calls that each task has run."""
-    core = core_with(len(calls_s), max_open=max_open)
+    core = core_with(len(calls_s), max_in_flight=max_in_flight)
     queue: deque[list[int]] = deque()
     running: list[tuple[float, float, list[int], list[int]]] = []
     tasks: list[list[int]] = []
     now_s = 0.0
     while True:
-        queue += core.take(now_s, is_reached=True)
-        while queue and len(running) < min(slots, max_open):
+        queue += core.take_chunks(now_s, is_reachable=True)
+        while queue and len(running) < min(slots, max_in_flight):
             rest, ran, took_s = queue.popleft(), list[int](), 0.0
             while rest and took_s <= LIMIT_S and not (ran and calls_s[ran[-1]] > SLOW_CALL_S):
                 ran.append(rest.pop(0))
@@ -43,15 +43,15 @@ def play(calls_s: Sequence[float], slots: int, max_open: int = 10_000) -> tuple[
             heapq.heappush(running, (now_s + TASK_S + took_s, took_s, ran, rest))
         if not running:
             return now_s, tasks
-        if core.waiting and core.due_s < running[0][0]:
+        if core.pending and core.due_s < running[0][0]:
             now_s = core.due_s
         else:
             now_s, took_s, ran, rest = heapq.heappop(running)
-            core.on_ended(len(ran), took_s, rest)
+            core.on_finished(len(ran), took_s, rest)
 
 
 def test_quick_calls_share_tasks() -> None:
-    assert len(play([QUICK_S] * 20_000, 3)[1]) <= 2 * WIDTH + 20_000 / MAX_SIZE
+    assert len(play([QUICK_S] * 20_000, 3)[1]) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
 
 
 @pytest.mark.parametrize("call_s", [0.001, 0.003, 0.01])
@@ -77,70 +77,70 @@ def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: i
     st.lists(st.tuples(st.sampled_from([0.0, 0.001, 0.3]), st.integers(0, 200)), max_size=5),
     st.sampled_from([1, 2, 10_000]),
 )
-def test_each_call_runs_once(stretches: list[tuple[float, int]], max_open: int) -> None:
+def test_each_call_runs_once(stretches: list[tuple[float, int]], max_in_flight: int) -> None:
     calls_s = [call_s for call_s, count in stretches for _ in range(count)]
-    ran = [call for task in play(calls_s, 3, max_open)[1] for call in task]
-    assert (ran if max_open == 1 else sorted(ran)) == list(range(len(calls_s)))
+    ran = [call for task in play(calls_s, 3, max_in_flight)[1] for call in task]
+    assert (ran if max_in_flight == 1 else sorted(ran)) == list(range(len(calls_s)))
 
 
 def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
     core = core_with(1000)
-    sent = core.take(0.0, is_reached=True)
-    assert len(sent) == WIDTH
-    assert not core.take(0.99 * HOLD_S, is_reached=True)
-    assert not core.take(HOLD_S, is_reached=False), "they would wait in the client anyway"
+    sent = core.take_chunks(0.0, is_reachable=True)
+    assert len(sent) == STRIPE_WIDTH
+    assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, is_reachable=True)
+    assert not core.take_chunks(WINDOW_DOUBLING_S, is_reachable=False), "they would wait in the client anyway"
     for _ in range(5):
-        sent += core.take(core.due_s, is_reached=True)
+        sent += core.take_chunks(core.due_s, is_reachable=True)
     assert sent == [[call] for call in range(1000)]
 
 
 def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
     core = core_with(218)
-    for _ in core.take(0.0, is_reached=True):
-        assert not core.take(0.0, is_reached=True)
-        core.on_ended(1, QUICK_S)
-    assert {chunk[-1] for chunk in core.take(0.0, is_reached=True)[:18]} == set(range(200, 218))
+    for _ in core.take_chunks(0.0, is_reachable=True):
+        assert not core.take_chunks(0.0, is_reachable=True)
+        core.on_finished(1, QUICK_S)
+    assert {chunk[-1] for chunk in core.take_chunks(0.0, is_reachable=True)[:18]} == set(range(200, 218))
 
 
 def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
     core = core_with(100_000)
-    core.take(0.0, is_reached=True)
-    core.on_ended(1, QUICK_S)
-    core.on_ended(1, 1.0)  # the machine was busy
-    sent = [chunk for _ in range(10) for chunk in core.take(core.due_s, is_reached=True)]
+    core.take_chunks(0.0, is_reachable=True)
+    core.on_finished(1, QUICK_S)
+    core.on_finished(1, 1.0)  # the machine was busy
+    sent = [chunk for _ in range(10) for chunk in core.take_chunks(core.due_s, is_reachable=True)]
     assert min(map(len, sent)) > 1
 
 
 def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
     core = ChunkCore[int](10_000)
-    core.waiting.append(0)
-    assert core.take(0.0, is_reached=True) == [[0]]
-    core.on_ended(1, QUICK_S)
-    core.waiting.append(1)
-    assert not core.take(0.01, is_reached=True)
-    assert core.take(HOLD_S, is_reached=True) == [[1]]
+    core.pending.append(0)
+    assert core.take_chunks(0.0, is_reachable=True) == [[0]]
+    core.on_finished(1, QUICK_S)
+    core.pending.append(1)
+    assert not core.take_chunks(0.01, is_reachable=True)
+    assert core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True) == [[1]]
 
 
 def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
     core = core_with(1000)
-    sent = core.take(0.0, is_reached=True)
-    core.on_ended(1, QUICK_S)
-    chunk = (sent + core.take(HOLD_S, is_reached=True))[-1]
+    sent = core.take_chunks(0.0, is_reachable=True)
+    core.on_finished(1, QUICK_S)
+    chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True))[-1]
     assert len(chunk) > 1
-    core.on_ended(0, 0.0, chunk)
-    assert core.take(HOLD_S, is_reached=True) == [[call] for call in chunk]
+    core.on_finished(0, 0.0, chunk)
+    assert core.take_chunks(WINDOW_DOUBLING_S, is_reachable=True) == [[call] for call in chunk]
 
 
 def test_calls_with_large_results_are_not_sent_again_and_again() -> None:
     """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
     core = core_with(20_000)
     sent: list[list[int]] = []
-    while chunks := core.take(0.0, is_reached=True):
+    while chunks := core.take_chunks(0.0, is_reachable=True):
         for chunk in chunks:
             large = [position for position, call in enumerate(chunk) if call < 5000]
             ran_count = large[3] + 1 if len(large) > 3 else len(chunk)
-            core.on_ended(ran_count, QUICK_S, chunk[ran_count:])
+            core.on_finished(ran_count, QUICK_S, chunk[ran_count:])
         sent += chunks
-    assert not core.waiting
+    assert not core.pending
     assert sum(map(len, sent)) < 3 * 20_000
     assert len(sent) < 2 * 5000 / 4, "chunks grow again"

@@ -45,12 +45,12 @@ def executor(cluster: ThreadedCluster, slots: Functions) -> Iterator[RaftExecuto
 def _in_threes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the automatic chunks have three calls, however long these take."""
 
-    def take(core: ChunkCore[Any], now_s: float, *, is_reached: bool) -> list[list[Any]]:
+    def take(core: ChunkCore[Any], now_s: float, *, is_reachable: bool) -> list[list[Any]]:
         core.due_s = now_s + DEADLINE_S
-        calls = [core.waiting.popleft() for _ in range(len(core.waiting) if core.is_complete else 0)]
+        calls = [core.pending.popleft() for _ in range(len(core.pending) if core.is_flushed else 0)]
         return [calls[first : first + 3] for first in range(0, len(calls), 3)]
 
-    monkeypatch.setattr(ChunkCore, "take", take)
+    monkeypatch.setattr(ChunkCore, "take_chunks", take)
     monkeypatch.setattr(chunks, "LIMIT_S", DEADLINE_S)
     monkeypatch.setattr(chunks, "SLOW_CALL_S", DEADLINE_S)
 

@@ -271,7 +271,7 @@ def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftctl.client.executor.INTERRUPT_S", 0.0)
+    monkeypatch.setattr("raftctl.client.executor.INTERRUPT_TIMEOUT_S", 0.0)
     cluster.hold()
     for node in cluster.nodes.values():
         # The client repeats the call after a pause, so the calls are not cancelled yet when the executor closes.

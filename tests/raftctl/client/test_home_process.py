@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.process.identity import program_name
+from raftctl.client.process.identity import current_program_id
 from raftctl.client.sync_client import Client
 from raftd.tasks import surroundings
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -32,7 +32,7 @@ def test_every_submission_names_the_program(
         return set(programs)
 
     with Functions(cluster), Client(cluster.endpoints) as client:
-        assert submit() == {program_name()}
+        assert submit() == {current_program_id()}
     # In a slot, functions belong to the program that has submitted the function which calls them.
     monkeypatch.setattr(surroundings._program, "name", "program.7")
     with Functions(cluster), Client(cluster.endpoints) as client:
@@ -41,11 +41,11 @@ def test_every_submission_names_the_program(
 
 FORK = """
 import os
-from raftctl.client.process.identity import program_name
-before = program_name()
+from raftctl.client.process.identity import current_program_id
+before = current_program_id()
 if child := os.fork():
     os.waitpid(child, 0)
-print(os.getpid(), program_name(), program_name() == before, flush=True)
+print(os.getpid(), current_program_id(), current_program_id() == before, flush=True)
 """
 
 

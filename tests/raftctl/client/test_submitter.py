@@ -9,7 +9,13 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from raftctl.client import wire
-from raftctl.client.calls.requests import BATCH_BYTES, MAX_BYTES, in_batches, messages_of, new_request_id
+from raftctl.client.calls.requests import (
+    MAX_BATCH_BYTES,
+    MAX_SUBMISSION_BYTES,
+    encode_submissions,
+    new_request_id,
+    split_batches,
+)
 from raftctl.client.errors import PayloadTooLarge
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.program.runtime_env import ProgramSurroundings
@@ -33,12 +39,12 @@ def check(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
     assert sum(map(len, batches)) == count
     for batch in batches:
         assert sum(one.array.last_index + 1 for one in batch) <= 20_000
-        assert sum(one.ByteSize() for one in batch) <= BATCH_BYTES
+        assert sum(one.ByteSize() for one in batch) <= MAX_BATCH_BYTES
 
 
 @TOO_MUCH
 def test_a_long_list_is_split_into_batches(submission: Submission, count: int) -> None:
-    found = [*in_batches([submission] * count)]
+    found = [*split_batches([submission] * count)]
     check([[wire.submission_to_wire(one) for one in batch] for batch in found], count)
 
 
@@ -48,14 +54,14 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
         *[Submission("noop")] * 501,
         Submission("noop", retries=-1),
     ]
-    assert [one for batch in in_batches(submissions) for one in batch] == submissions
-    assert not [*in_batches([])]
+    assert [one for batch in split_batches(submissions) for one in batch] == submissions
+    assert not [*split_batches([])]
 
 
 def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
     """A node would close the connection, on which other submissions wait for answers."""
-    large = Submission("noop", payload=bytes(MAX_BYTES))
-    messages, invalid, _ = messages_of([Submission("noop"), large], ProgramSurroundings(None, ""))
+    large = Submission("noop", payload=bytes(MAX_SUBMISSION_BYTES))
+    messages, invalid, _ = encode_submissions([Submission("noop"), large], ProgramSurroundings(None, ""))
     assert [len(one.payload) for one in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)
 

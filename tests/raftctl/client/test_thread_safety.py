@@ -17,7 +17,7 @@ import pytest
 
 from raftctl import Client
 from raftctl.client.calls.caller import Caller
-from raftctl.client.calls.futures import Completer, Future, completed, settled
+from raftctl.client.calls.futures import Completer, Future, iter_completed, wait_all
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.errors import ClientClosed
 from raftctl.client.process import identity
@@ -47,10 +47,10 @@ def decode(sent: SentSurroundings) -> Surroundings:
 
 
 async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:
-    for race in races(completed):
+    for race in races(iter_completed):
         first, second = Future[int](), Future[int]()
         gathering = asyncio.create_task(
-            settled([first, second], return_exceptions=False, timeout_s=DEADLINE_S)
+            wait_all([first, second], return_exceptions=False, timeout_s=DEADLINE_S)
         )
         await asyncio.sleep(0)
         race.run(partial(first.set_result, 1), partial(second.set_result, 2))
@@ -110,10 +110,10 @@ def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_
 
 
 def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    for number, race in enumerate(races(identity.new_name), 1):
+    for number, race in enumerate(races(identity.new_program_id), 1):
         with monkeypatch.context() as patch:
             patch.setattr(os, "getpid", partial(int, -number))  # a process that has no name yet
-            first, second = race.run(identity.program_name, identity.program_name)
+            first, second = race.run(identity.current_program_id, identity.current_program_id)
         assert first == second
 
 
@@ -126,7 +126,7 @@ def test_a_concurrent_call_does_not_cache_a_stale_environment(
         return caller.call(int)
 
     with Client(cluster.endpoints) as client:
-        for race in races(Caller._message):
+        for race in races(Caller._get_message):
             caller = client.with_options()
             race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
             future = caller.call(int)

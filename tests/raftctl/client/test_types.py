@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Submission
-from raftctl.client.calls.caller import _NO_OPTIONS
+from raftctl.client.calls.caller import _RESERVED_FIELDS
 from raftctl.client.executor import ExecutorOptions
 
 # mypy also reports an `ignore` that is not needed, so each of these lines must have its error.
@@ -31,7 +31,7 @@ future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 
 
 def test_each_option_of_a_call_has_a_type() -> None:
-    options = set(Submission.__struct_fields__) - _NO_OPTIONS
+    options = set(Submission.__struct_fields__) - _RESERVED_FIELDS
     assert set(ExecutorOptions.__annotations__) == options | {"project", "send_modules"}
 
 

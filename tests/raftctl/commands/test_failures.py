@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Occupy
@@ -84,7 +84,7 @@ def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
     cluster.propose(Occupy(1, "n1", 1, 0))
     shell("cancel", "j1")
     shell("wait", "j1")
-    assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {user_name()}\n"
+    assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
 
 
 @pytest.mark.usefixtures("prices")
@@ -110,10 +110,10 @@ def test_a_name_means_the_newest_task_or_job_with_it(
 
 def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
-    cluster.submit(owner=user_name())  # from another terminal
+    cluster.submit(owner=current_user())  # from another terminal
     assert shell("task", "info", "last", "-q").out == "t1\n"
     shell("submit", "noop", "--array", "0-1")
-    cluster.submit(owner=user_name())
+    cluster.submit(owner=current_user())
     assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
     assert shell("job", "info", "last", "-q").out == "j1\n"
     cluster.nodes["n1"].lies["Get"] = lambda got: setattr(got.task, "request_id", "of a new cluster")

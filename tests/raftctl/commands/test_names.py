@@ -7,7 +7,7 @@ import pytest
 
 from raftctl import AsyncClient, Client, Submission
 from raftctl.client.models import Task
-from raftctl.client.process.user import user_name
+from raftctl.client.process.user import current_user
 from raftctl.client.reads import selectors
 from raftd.errors import InvalidRequest, Rejected
 from raftd.pb import scheduler_pb2 as pb
@@ -97,7 +97,7 @@ def test_a_wait_notes_an_older_failure_and_a_high_age(
 def test_a_wait_counts_what_has_come_and_failed_meanwhile(shell: Shell, cluster: ThreadedCluster) -> None:
     def submit_more(task: Task) -> None:
         if task.task_id == "t1":
-            cluster.submit(2, name="x", owner=user_name())
+            cluster.submit(2, name="x", owner=current_user())
             cluster.end("t2", pb.TASK_STATE_FAILED)
             cluster.end("t3")
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftctl.cli import output
-from raftctl.client.async_client import PAGE_COUNT, AsyncClient
+from raftctl.client.async_client import PAGE_SIZE, AsyncClient
 from raftctl.client.calls.progress import TaskProgress
 from raftd.errors import ExitCode, JobNotFound
 from raftd.pb import scheduler_pb2 as pb
@@ -19,7 +19,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import eventually, wait_until
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(PAGE_COUNT + 5, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("count", [3, pytest.param(PAGE_SIZE + 5, marks=pytest.mark.ci)])
 def test_commands_reach_all_retries_of_a_job(shell: Shell, cluster: ThreadedCluster, count: int) -> None:
     cluster.hold()
     cluster.submit(array=ArraySpec(1, count))
@@ -108,6 +108,6 @@ def test_resume_names_the_job_of_reused_tasks_that_stay_paused(
 
 def test_the_bar_has_no_time_left_during_a_pause() -> None:
     line = TaskProgress("j1", 9)
-    line.update(ended=1, running=1, failed=0)
-    line.update(ended=2, running=0, failed=0, paused=True)
+    line.update(finished=1, running=1, failed=0)
+    line.update(finished=2, running=0, failed=0, paused=True)
     assert line.__rich__().plain.endswith("0 failed, paused")

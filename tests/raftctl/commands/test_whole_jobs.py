@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client import async_client
-from raftctl.client.async_client import PURGE_COUNT
+from raftctl.client.async_client import PURGE_BATCH_SIZE
 from raftctl.commands.waiting import bulk_read
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules import retention
@@ -27,7 +27,7 @@ def failed(
     if request.param == "large":
         for module, name in (
             (service, "MAX_PAGE"), (service, "WATCH_PAGE"), (service, "MAX_IDS"), (retention, "MAX_PURGED"),
-            (async_client, "PURGE_COUNT"), (bulk_read, "PAGE_COUNT"), (bulk_read, "READS_AT_ONCE"),
+            (async_client, "PURGE_BATCH_SIZE"), (bulk_read, "PAGE_SIZE"), (bulk_read, "MAX_CONCURRENT_READS"),
         ):  # fmt: skip
             monkeypatch.setattr(module, name, 2)
         return []
@@ -67,7 +67,7 @@ def test_result(
 @pytest.mark.usefixtures("succeeded")
 @pytest.mark.parametrize("words", ["j1", "t1-t6", "t6 j1", "--older-than 0s"])
 def test_purge(shell: Shell, cluster: ThreadedCluster, words: str) -> None:
-    assert PURGE_COUNT == MAX_PURGED
+    assert PURGE_BATCH_SIZE == MAX_PURGED
     ran = shell("task", "purge", *words.split())
     assert (ran.code, ran.out, cluster.tasks) == (0, "deleted 6 records\n", {})
     assert shell("task", "purge", "j1").code == 3

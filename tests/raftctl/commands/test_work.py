@@ -396,7 +396,7 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
-    monkeypatch.setattr(requests, "BATCH_COUNT", 2)
+    monkeypatch.setattr(requests, "MAX_BATCH_SIZE", 2)
     file = tmp_path / "tasks"
     file.write_text(json.dumps([{"kind": "noop"}] * 5))
     submit_many, calls = AsyncClient.submit_many, itertools.count(1)
