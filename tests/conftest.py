@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.browser import find_chromium
-from tests.budget.figures import BUDGET_PYTHON
-from tests.steady_loop import SteadyLoop
 from tests.support import EFFORT, ROOT
+from tests.support.browser import find_chromium
+from tests.support.steady_loop import SteadyLoop
+from tests.verification.budget.figures import BUDGET_PYTHON
 
 # No deadlines, because a slow machine is not a failing test. In CI the examples are the same in every run;
 # scripts/nightly tries new ones each time.
@@ -44,20 +44,20 @@ EXIT_UNSUPPORTED = 77
 """Exit code if this machine can run none of the collected tests. ``scripts/nightly`` does not count it as a failure."""
 _ALL_UNSUPPORTED = pytest.StashKey[bool]()
 
-E2E = Path(__file__).parent / "e2e"
+E2E_DIRECTORIES = {Path(__file__).parent / name for name in ("e2e", "external")}
 E2E_TIMEOUT_S = 400
 """Limit for one test and the start of its cluster: some tests run twenty commands that may take seconds each.
 """
 LONG_FILES = (
     "test_sdk",
-    "test_surroundings",
+    "test_runtime_env",
     "test_cluster_lifecycle",
     "test_workers",
     "test_tasks",
     "test_membership",
     "test_leases",
     "test_quorum",
-    "test_encryption",
+    "test_tls",
     "test_dashboard",
     "test_workload",
     "test_other_users",
@@ -104,7 +104,7 @@ def pytest_collection_modifyitems(
 ) -> Generator[None, None, None]:
     """Add the marks `e2e` and `ci`, drop the tests that cannot run here, and put the long files first."""
     for item in items:
-        if E2E in item.path.parents:
+        if E2E_DIRECTORIES.intersection(item.path.parents):
             item.add_marker(pytest.mark.e2e)
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(E2E_TIMEOUT_S))

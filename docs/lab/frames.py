@@ -9,9 +9,9 @@ from msgspec.structs import asdict
 from docs.lab.shapes import LogEntry, Node, Packet, Property
 from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from raftd.raft.types import Entry, EntryType, Role
-from tests.raft.oracle import PROPERTIES
-from tests.raft.peer import Peer
-from tests.raft.recording import Recorded, kind_of
+from tests.raftd.raft.oracle import PROPERTIES
+from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.recording import Recorded, kind_of
 
 WORKERS = ("n1", "n2", "n3")
 PAPER_NAMES = {

@@ -1,6 +1,6 @@
 """The lessons, and the rules that a student can switch off.
 
-A lesson is a scenario (see ``tests.raft.scenario``) in ``scenarios/``. Its first three comments are its title, its
+A lesson is a scenario (see ``tests.raftd.raft.scenario``) in ``scenarios/``. Its first three comments are its title, its
 question and its answer. Each later comment is the narration of the commands below it. The commands before the first
 narration only prepare the cluster, so the lab does not show their steps.
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from tests.raft.scenario import commands_of
+from tests.raftd.raft.scenario import commands_of
 
 FOLDER = Path(__file__).parent / "scenarios"
 
@@ -22,8 +22,8 @@ class Rule(Struct):
 
     name: str
     title: str
-    mutant: str  # the name of its patch in ``tests.mutants``
-    breaks: str  # the property that its solution breaks: a key of ``tests.raft.oracle.PROPERTIES``
+    mutant: str  # the name of its patch in ``tests.verification.mutants``
+    breaks: str  # the property that its solution breaks: a key of ``tests.raftd.raft.oracle.PROPERTIES``
 
 
 class Lesson(Struct):

@@ -15,11 +15,11 @@ from docs.lab.lessons import RULES, Lesson
 from docs.lab.sentences import FAULTS_SECTION, SECTIONS, Observed, sentence_of
 from docs.lab.shapes import Frame, Function
 from raftd.raft.types import InvariantViolation
-from tests.mutants.catalogue import MUTANTS
-from tests.mutants.in_memory import patched, patched_source
-from tests.mutants.mutant import Edit
-from tests.raft.recording import Arrived, Step, Traced
-from tests.raft.scenario import Interpreter
+from tests.raftd.raft.recording import Arrived, Step, Traced
+from tests.raftd.raft.scenario import Interpreter
+from tests.verification.mutants.catalogue import MUTANTS
+from tests.verification.mutants.in_memory import patched, patched_source
+from tests.verification.mutants.mutant import Edit
 
 MAX_ENTRIES = 60
 MAX_MESSAGES = 60

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from docs.lab.shapes import Frame, Node, Packet
 from raftd.raft.types import Event
-from tests.raft.recording import Answered, Note, Step, Traced
+from tests.raftd.raft.recording import Answered, Note, Step, Traced
 
 # The functions of the core that can explain a step, and their sections. The lab shows the first one that has run.
 SECTIONS = {

@@ -4,7 +4,7 @@ A command passes its answer to `emit` in three forms: as data, as a list of name
 or tables for people. `emit` prints the form that ``-o`` selects. The functions are in ``raftctl.views``. rich is
 imported only when a table is printed.
 
-No other module writes text to stdout or stderr (``tests/test_tidy.py`` checks this). Control characters are replaced
+No other module writes text to stdout or stderr (``tests/project/test_tidy.py`` checks this). Control characters are replaced
 here, so that the name of a task cannot control the terminal of the person who lists it.
 """
 

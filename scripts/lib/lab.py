@@ -53,8 +53,10 @@ PYTHON_FILES = (
     "raftd/errors/*.py",
     "raftd/raft/*.py",
     "tests/__init__.py",
-    "tests/mutants/*.py",
-    "tests/raft/*.py",
+    "tests/raftd/__init__.py",
+    "tests/verification/__init__.py",
+    "tests/verification/mutants/*.py",
+    "tests/raftd/raft/*.py",
 )
 
 LICENCES = f"""\

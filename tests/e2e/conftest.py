@@ -22,8 +22,8 @@ from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.process import ProcessIdentity, marked_with, send_signal, wait_gone
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
-from tests.e2e.commands import run_command
 from tests.support import wait_until
+from tests.support.forkserver import run_command
 
 ROOT = Path(__file__).parent.parent.parent
 COMMAND_TIMEOUT_S = 180.0

@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Thread
 from urllib.parse import quote
 
-from tests.browser import Page, browser, find_chromium
+from tests.support.browser import Page, browser, find_chromium
 
 ROOT = Path(__file__).parent.parent.parent
 PICTURE = ROOT / "docs" / "images" / "lab.png"

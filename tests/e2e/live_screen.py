@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from itertools import dropwhile
 
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
-from tests.raftctl.terminal import Terminal
 from tests.support import wait_until
+from tests.support.terminal import Terminal
 
 _HOME = "\x1b[H"
 _ERASE_LINE = "\x1b[K"

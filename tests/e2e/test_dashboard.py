@@ -15,9 +15,9 @@ import pytest
 from raftctl.dashboard.recording import read_messages
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from tests.browser import Page, browser, find_chromium
 from tests.e2e.conftest import ProcessCluster, new_home
 from tests.support import wait_until
+from tests.support.browser import Page, browser, find_chromium
 
 pytestmark = pytest.mark.browser
 

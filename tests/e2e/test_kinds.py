@@ -16,8 +16,8 @@ from raftctl import Client, Submission
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import current_context
 from tests.e2e.conftest import ProcessCluster, new_home, shell
+from tests.raftd.tasks.example import install
 from tests.support import wait_until
-from tests.tasks.example import install
 
 SETTINGS = """
 slot_nice = 0

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.backups import Source
 from tests.e2e.conftest import ROOT, says
-from tests.hosts import Host, network
 from tests.support import wait_until
+from tests.support.backups import Source
+from tests.support.hosts import Host, network
 
 PAGE = ROOT / "docs" / "many-machines.md"
 OPERATIONS = ROOT / "docs" / "operations.md"

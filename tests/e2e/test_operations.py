@@ -1,8 +1,8 @@
 """Rows of the table in ``docs/operations.md`` whose commands no other test types."""
 
 from tests.e2e.conftest import ClusterFactory, ProcessCluster
-from tests.operations import rows
 from tests.support import wait_until
+from tests.support.runbook import rows
 
 
 def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:

@@ -1,4 +1,4 @@
-"""The recipes of docs/recipes.md. ``pipeline.py`` runs the sample sheet, and ``plugins.py`` runs Snakemake."""
+"""The recipes of docs/recipes.md. ``tests/external/test_bioinformatics.py`` runs the sample sheet, and ``tests/external/test_plugins.py`` runs Snakemake."""
 
 import gzip
 from dataclasses import replace
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.e2e.test_documents import Command, follow, recipe, steps
+from tests.e2e.test_docs import Command, follow, recipe, steps
 from tests.support import wait_until
 
 

@@ -6,7 +6,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.e2e.test_documents import Command, follow, steps
+from tests.e2e.test_docs import Command, follow, steps
 from tests.support import wait_until
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")

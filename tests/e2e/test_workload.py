@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import ProcessCluster, new_home
-from tests.e2e.workload.job import Sizes, run_job
-from tests.e2e.workload.run import PLUGIN, Plan, run
+from tests.verification.workload.job import Sizes, run_job
+from tests.verification.workload.run import PLUGIN, Plan, run
 
 SEED = 22
 """With this seed, the faults are: kill, cut one direction of a connection, pause, cut, stop, partition.

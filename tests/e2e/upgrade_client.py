@@ -1,4 +1,4 @@
-"""The client program of ``upgrade.py``. It runs under both versions, so it uses only the public API of 0.4.0.
+"""The client program of ``test_upgrade.py``. It runs under both versions, so it uses only the public API of 0.4.0.
 
 Usage: ``python upgrade_client.py STEP...``, where each step is a function of this module.
 """

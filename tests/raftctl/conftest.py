@@ -13,6 +13,9 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
+from tests.raftctl.harness.shell import shell
+
+__all__ = ["shell"]
 
 
 @pytest.fixture

@@ -23,9 +23,9 @@ from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.placeholders import fill, refuse_escape
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
-from tests.raftctl.commands.conftest import Shell, shell
-from tests.raftctl.commands.test_work import Later
+from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell, shell
 
 __all__ = ["shell"]
 

@@ -39,11 +39,11 @@ from raftd.security.certificates import create_key, create_signer
 from raftd.security.tls import TlsConfig
 from raftd.storage import identity, key_files
 from raftd.transport.partitions import FaultTable
-from tests.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
-from tests.raftctl.cluster.test_layout import RECORD
 from tests.raftctl.dashboard.test_server import browser_of
+from tests.raftctl.discovery.test_cluster_files import RECORD
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.scheduler.world import SchedulerWorld
+from tests.raftd.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
+from tests.raftd.scheduler.world import SchedulerWorld
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 FIRST = b'{"now": 1, "type": "everything"}\n'

@@ -15,9 +15,9 @@ from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
 from raftd.rpc import permissions
 from raftd.transport.channels import VERSION_KEY, LocalNode, Metadata, RemoteNode, rpc_metadata
 from raftd.wire.stream import WRITE_FAILED
-from tests.certificates import member_node
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
-from tests.services.hosts import channel_of, channel_to
+from tests.raftd.services.servers import channel_of, channel_to
+from tests.support.certificates import member_node
 
 CALLS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method

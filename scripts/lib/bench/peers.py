@@ -31,7 +31,7 @@ from scripts.lib.bench import report
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.rounds import figures_of
 from scripts.lib.bench.systems import SYSTEMS
-from tests.old_versions import packages_of
+from tests.support.old_versions import packages_of
 
 ROOT = Path(__file__).parents[3]
 ROUNDS = 3

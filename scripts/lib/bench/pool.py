@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 
 from scripts.lib.bench.clusters import figure, seconds
-from tests.hosts import network
-from tests.slurm import start_slurm
+from tests.support.hosts import network
+from tests.support.slurm import start_slurm
 
 LIMIT_S = 3600.0
 

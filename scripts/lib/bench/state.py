@@ -18,7 +18,7 @@ from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
 from raftd.scheduler.state.resources import new_needs
 from scripts.lib.bench.clusters import figure
-from tests.scheduler.world import GENESIS, START_MS, registration, submission
+from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
 
 PENDING = (10, 1_000, 100_000)
 NODES = (5, 100, 1_000)

@@ -78,7 +78,7 @@ def test_a_writable_view_of_shared_memory_causes_a_warning(tmp_path: Path) -> No
 
 @dataclass
 class FakeTensor:
-    """Stands in for ``torch.Tensor``. ``tests/e2e/libraries.py`` tests the real one."""
+    """Stands in for ``torch.Tensor``. ``tests/external/test_pytorch.py`` tests the real one."""
 
     shared: bool
     is_cpu: bool = True

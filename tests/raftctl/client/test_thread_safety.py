@@ -27,12 +27,12 @@ from raftctl.client.program.modules import Program
 from raftctl.client.program.runtime_env import ProgramSurroundings, SentSurroundings
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
-from tests.kills import in_new_process
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftd.tasks.runtime_env import decoded
 from tests.support import wait_until
-from tests.tasks.surroundings import decoded
-from tests.threads import BLOCKED_S, races
+from tests.support.crash_points import in_new_process
+from tests.support.threads import BLOCKED_S, races
 
 DEADLINE_S = 20
 

@@ -11,7 +11,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import marked_with
 from raftd.errors import ExitCode
-from tests.raftctl.commands.conftest import Ran
+from tests.raftctl.harness.shell import Ran
 
 Raftctl = Callable[..., Ran]
 

@@ -23,8 +23,8 @@ from raftctl.discovery.process import identify, is_alive, marked_with, send_sign
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import Raftctl
-from tests.raftctl.terminal import on_terminal
 from tests.support import wait_until
+from tests.support.terminal import on_terminal
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

@@ -22,8 +22,8 @@ from raftctl.discovery.locks import exclusive, trying
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
-from tests.old_versions import tree_of
 from tests.raftctl.cluster.conftest import Raftctl
+from tests.support.old_versions import tree_of
 
 Start = Callable[..., ProcessIdentity]
 

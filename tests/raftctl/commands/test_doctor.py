@@ -25,10 +25,10 @@ from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.state.commands import SetEligibility
 from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
-from tests.operations import rows, shape
-from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
 from tests.support import wait_until
+from tests.support.runbook import rows, shape
 
 HOUR_S = 3_600
 

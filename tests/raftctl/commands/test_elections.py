@@ -8,9 +8,9 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2 as pb
-from tests.raftctl.commands.conftest import Shell
-from tests.raftctl.commands.test_watch import typed
+from tests.raftctl.commands.status.test_live import typed
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
 from tests.support import wait_until
 
 ELECTED_US = 1_700_000_000_000_000

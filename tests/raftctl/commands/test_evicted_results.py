@@ -10,8 +10,8 @@ import pytest
 from raftctl import ArrayRange, Client, Submission, TaskNotFound
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
 
 DEADLINE_S = 20
 

@@ -18,8 +18,8 @@ from raftd.errors import ExitCode
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropCopies
-from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
 from tests.support import eventually, wait_until
 
 DATA = bytes(300_000)

@@ -9,9 +9,9 @@ import pytest
 from raftctl.cli.dispatch import run
 from raftctl.client.routing import timeouts
 from raftd.errors import ExitCode
-from tests.raftctl.commands.conftest import Shell
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.shell import Shell
 
 pytestmark = pytest.mark.cluster(3)
 

@@ -1,7 +1,7 @@
 """How ``raftctl settings`` reads its arguments."""
 
 from raftd.errors import ExitCode
-from tests.raftctl.commands.conftest import Shell
+from tests.raftctl.harness.shell import Shell
 
 
 def test_a_value_is_a_number_a_duration_or_a_placement(shell: Shell) -> None:

@@ -37,10 +37,10 @@ from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_res
 from raftd.storage.identity import Identity
 from raftd.tasks import surroundings
 from raftd.wire.proto_mapper import parse_id
-from tests.certificates import TOKEN, member_file, signer_of, write_join_file
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load
 from tests.support import eventually, free_port
+from tests.support.certificates import TOKEN, member_file, signer_of, write_join_file
 
 T = TypeVar("T")
 

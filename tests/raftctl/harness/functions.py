@@ -21,7 +21,7 @@ from raftd.slot.frames import EndReport, RunRequest, add_failure_result, add_res
 from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import Node
-from tests.tasks.no_link import NoLink
+from tests.raftd.tasks.fake_link import NoLink
 
 
 class _Link(NoLink):

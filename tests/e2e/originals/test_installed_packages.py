@@ -1,0 +1,119 @@
+"""Programs that need IPython, Django, gevent or Debian's package ``locales``, or that change the installed packages.
+
+Only ``scripts/nightly jupyter`` runs this file, in a virtual environment of its own.
+"""
+
+import subprocess
+import sys
+import sysconfig
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.conftest import ProcessCluster
+from tests.e2e.originals.compare import PYTHON, SHELL, Original
+from tests.e2e.originals.test_code import CALLER, UMLAUTS
+from tests.e2e.test_sdk import DEADLINE_S
+from tests.external.test_jupyter import kernel
+
+pytestmark = pytest.mark.check("jupyter")
+
+# The source of a module in which NUMBER is edited, a cell, and an expression that returns the number.
+EDITED = {
+    "function": ("def f(): return NUMBER", "", "lib.f()"),
+    "imported name": ("def f(): return NUMBER", "from lib import f", "f()"),
+    "other module": ("def f(): return NUMBER", "write('user', 'from lib import f'); import user", "user.f()"),
+    "constant": ("N = NUMBER\ndef f(): return N", "from lib import f", "f()"),
+    "base class": ("class A:\n def f(self): return NUMBER", "class B(lib.A): pass\nb = B()", "b.f()"),
+}
+
+
+def run(client: Any, *cells: str) -> None:
+    for cell in cells:
+        reply = client.execute_interactive(cell, timeout=DEADLINE_S)["content"]
+        assert reply["status"] == "ok", (cell, reply["evalue"])
+
+
+@pytest.mark.parametrize("name", EDITED)
+def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
+    source, cell, value = EDITED[name]
+
+    def edit(number: int, text: str = source) -> str:
+        return f"write('lib', {text.replace('NUMBER', str(number))!r}); os.utime('lib.py', (0, {number}))"
+
+    def expect(number: int) -> str:
+        return f"seen = [{value}, call(lambda: {value}), call(lambda: {value})]; assert seen == [{number}] * 3, seen"
+
+    with kernel(shared_pair) as client:
+        run(client, CALLER.here, "%load_ext autoreload", "%autoreload 2", edit(1), "import lib", cell)
+        run(client, expect(1), edit(2), expect(2))
+        run(client, "%autoreload 0", edit(3), expect(2), f"%autoreload\n{expect(3)}")
+        run(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
+
+
+def test_an_editable_install_after_the_start(shared_pair: ProcessCluster, tmp_path: Path) -> None:
+    """setuptools installs such a finder for a project without a directory ``src``."""
+    CALLER.assert_same(shared_pair, "call(abs, 1)")
+    file = str(tmp_path / "late.py")
+    spec = f"__import__('importlib.util').util.spec_from_file_location(name, {file!r})"
+    finder = f"types.SimpleNamespace(find_spec=lambda name, *_: {spec} if name == 'late' else None)"
+    hook = Path(sysconfig.get_path("purelib"), "late.pth")
+    hook.write_text(f"import sys, types; sys.meta_path.append({finder})\n")
+    program = f"""
+        write({file[:-3]!r}, "def f(): return 1")
+        import late
+        call(abs, 1)
+        write({file[:-3]!r}, "def f(): return 2")
+        print(call(late.f))
+    """
+    try:
+        CALLER.assert_same(shared_pair, program)
+    finally:
+        hook.unlink()
+
+
+@pytest.mark.parametrize("value", ["ContentType.__name__", "django.conf.settings.DEBUG"])
+def test_the_errors_of_django_name_spawn(shared_pair: ProcessCluster, value: str) -> None:
+    program = f"""
+        import django.conf, multiprocessing, raftctl
+        django.conf.settings.configure(INSTALLED_APPS=["django.contrib.contenttypes"])
+        django.setup()
+        from django.contrib.contenttypes.models import ContentType
+        def f(): return {value}
+        if __name__ == "__main__":
+            print(raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result() == f())
+            call(f)
+    """
+    _, here = CALLER.run_both(shared_pair, program)
+    assert here.stdout == "True\n"
+    assert '"spawn"' in here.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("options", ["", "thread=False"])
+def test_gevent_is_refused(shared_pair: ProcessCluster, options: str) -> None:
+    first = f"import gevent.monkey; gevent.monkey.patch_all({options})\n"
+    patched = Original(CALLER.command, first + CALLER.there, first + CALLER.here)
+    there, here = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
+    assert there.stdout == "1\n"
+    assert "gevent has replaced" in here.exception, here.stderr
+
+
+@pytest.fixture(scope="module")
+def latin(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
+    """The beginning of a command that runs with a Latin-1 locale."""
+    directory = tmp_path_factory.mktemp("locales")
+    subprocess.run(["localedef", "-i", "C", "-f", "ISO-8859-1", directory / "latin"], check=True)
+    return "env", f"LOCPATH={directory}", "LC_ALL=latin"
+
+
+def test_functions_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, ...]) -> None:
+    program = UMLAUTS + "assert sys.getfilesystemencoding() == 'iso8859-1'"
+    replace(CALLER, command=(*latin, *PYTHON)).assert_same(shared_pair, program)
+
+
+def test_programs_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, ...]) -> None:
+    here = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
+    shell = Original((*latin, *SHELL), 'run() { "$@" > "$a.out"; }', here)
+    shell.assert_same(shared_pair, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")

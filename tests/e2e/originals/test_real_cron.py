@@ -1,0 +1,75 @@
+"""Checks that the times in ``test_cron.py`` are those at which Debian's cron starts a command.
+
+Only ``scripts/nightly`` runs this file, because it needs root, cron and a C compiler.
+"""
+
+import os
+import subprocess
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.originals.test_cron import COUNT, LISTED, REFUSED, SAME, ZONE, text_of
+
+pytestmark = pytest.mark.check("cron")
+
+# A sleep waits for the commands, and then moves the clock. With faketime, cron would skip minutes on a busy machine.
+CLOCK = r"""
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+static time_t passed;
+static int runs;
+
+time_t time(time_t *result) {
+    time_t now = atol(getenv("START")) + passed;
+    return result ? *result = now : now;
+}
+
+unsigned sleep(unsigned seconds) {
+    while (wait(NULL) > 0);
+    if (unlink("/run/ran") == 0) {
+        printf("%ld\n", time(NULL));
+        fflush(stdout);
+        runs++;
+    }
+    if (runs == atoi(getenv("COUNT")) || passed > atol(getenv("DAYS")) * 86400) exit(0);
+    passed += seconds;
+    return 0;
+}
+"""
+
+# The mounts hide the machine's own crontabs.
+SCRIPT = """
+for one in /run /var/spool /etc/cron.d; do [ ! -d $one ] || mount -t tmpfs -o mode=755 none $one; done
+[ ! -f /etc/crontab ] || mount --bind /dev/null /etc/crontab
+umask 077
+mkdir -p /var/spool/cron/crontabs
+echo "$1 touch /run/ran" > /var/spool/cron/crontabs/root
+LD_PRELOAD=$2 exec cron -f
+"""
+
+
+@pytest.fixture(scope="module")
+def clock(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    library = tmp_path_factory.mktemp("cron") / "clock.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-o", library, "-"], input=CLOCK, text=True, check=True)
+    return library
+
+
+def times_of_cron(clock: Path, fields: str, start: str, days: int) -> str:
+    start_s = int(datetime.fromisoformat(start).timestamp())
+    printed = subprocess.check_output(
+        ["unshare", "--mount", "sh", "-ec", SCRIPT, "sh", fields, clock],
+        env={**os.environ, "TZ": ZONE, "START": str(start_s), "COUNT": str(COUNT), "DAYS": str(days)},
+    )
+    return text_of(map(int, printed.split()))
+
+
+@pytest.mark.parametrize(("fields", "start", "times"), [case[:3] for case in (*SAME, *REFUSED, *LISTED)])
+def test_the_recorded_times_are_those_of_cron(clock: Path, fields: str, start: str, times: str) -> None:
+    days = 1000 if len(times.split(",")) == COUNT else 70
+    assert times_of_cron(clock, fields, start, days) == times

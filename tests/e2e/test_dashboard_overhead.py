@@ -1,0 +1,168 @@
+"""What the web page costs, and the limits for it. docs/performance.md has the figures.
+
+``scripts/nightly page`` prints them. Except for the first load, they are processor times, because other programs change
+these less than durations.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from operator import sub
+from statistics import median
+from urllib.request import Request, urlopen
+
+import pytest
+
+from raftctl.dashboard.access import TOKEN_HEADER
+from scripts.lib.bench.processes import cpu_ms, descendants
+from tests.e2e.conftest import ProcessCluster, patient_cluster
+from tests.e2e.test_dashboard import TIMEOUT_S, killed_at_the_end, loaded_files
+from tests.support.browser import Page, browser, find_chromium
+
+pytestmark = [pytest.mark.check("page"), pytest.mark.browser, pytest.mark.nightly]
+
+WINDOW_S = 20.0
+ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#sentence')?.textContent)"
+ROUNDS = 15
+ROUND_WINDOW_S = 4.0
+"""Short, because the speed of a machine changes more within a minute than pages change the load of the leader."""
+PICTURES = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """The page of a cluster, and the processes of its browser."""
+
+    cluster: ProcessCluster
+    address: str
+    page: Page
+    browser_pids: list[int]
+
+    @property
+    def server(self) -> str:
+        """The address without the token."""
+        return self.address.partition("/#")[0]
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """What requests of a page contain."""
+        return {TOKEN_HEADER: self.address.partition("#")[2]}
+
+
+@pytest.fixture(scope="module")
+def opened() -> Iterator[Opened]:
+    """The page of an idle cluster with five nodes."""
+    program = find_chromium()
+    assert program is not None
+    with (
+        patient_cluster(5) as cluster,
+        cluster.start("dashboard", "--port", "0") as server,
+        killed_at_the_end(server),
+    ):
+        before = set(descendants(os.getpid()))
+        with browser(program) as page:
+            assert server.stdout is not None
+            address = server.stdout.readline().strip()
+            page.open(address)
+            page.wait(ALL_UP, TIMEOUT_S)
+            yield Opened(cluster, address, page, sorted(set(descendants(os.getpid())) - before))
+
+
+def check(what: str, value: float, most: float, unit: str) -> None:
+    """Print a figure, and compare it with its limit."""
+    print(f"\n{what}: {value:.1f} {unit}, at most {most:.1f}")
+    assert value <= most
+
+
+def test_first_load(opened: Opened) -> None:
+    sizes = loaded_files(opened.page)
+    check("first load", sum(sizes) / 1000, 130, "kB")
+    check("first load", len(sizes), 24, "requests")
+
+
+HISTORY = """(async () => {
+  const { Cluster } = await import('/page/cluster.js')
+  const { Timeline } = await import('/page/timeline.js')
+  const [count, slots, length] = [100_000, 4, 500]
+  const rows = Array.from({ length: count }, (_, row) => row)
+  const texts = ['n1', 'n2', 'n3', 'n4', 'n5', 'sleep']
+  const start = row => 1e12 + Math.floor(row / slots / 5) * length + row * 7919 % 50
+  const cluster = new Cluster()
+  cluster.take({
+    type: 'everything', now: Date.now(), cluster: 'large', node_actions: [], problem: '', texts, raft: [],
+    columns: ['task', 'attempt', 'node', 'slot', 'started', 'ended', 'outcome', 'job', 'index', 'name'],
+    outcomes: ['running', 'succeeded', 'failed'],
+    attempts: {
+      task: rows.map(row => row + 1), attempt: rows.map(() => 1), node: rows.map(row => row % 5),
+      slot: rows.map(row => Math.floor(row / 5) % slots), started: rows.map(start),
+      ended: rows.map(row => start(row) + length * 0.8), outcome: rows.map(row => row % 333 ? 1 : 2),
+      job: rows.map(() => 1), index: rows, name: rows.map(() => 5),
+    },
+    state: { nodes: texts.slice(0, 5).map(name => ({ name, slots, role: 'voter', eligibility: 'ready' })) },
+  })
+  window.large = new Timeline(cluster, () => {})
+  window.large.showAll()
+})()"""
+
+
+def test_drawing_100_000_attempts(opened: Opened) -> None:
+    page = opened.page
+
+    def thread_ms() -> float:
+        """Return the processor time of the thread that runs the scripts of the page."""
+        metrics = {one["name"]: one["value"] for one in page.send("Performance.getMetrics")["metrics"]}
+        return 1000 * float(metrics["ThreadTime"])
+
+    page.send("Performance.enable", timeDomain="threadTicks")
+    page.run(HISTORY)
+    before_ms = thread_ms()
+    page.run(f"for (let picture = 0; picture < {PICTURES}; picture++) window.large.draw()")
+    check("one picture of 100,000 attempts", (thread_ms() - before_ms) / PICTURES, 20, "ms")
+
+
+def test_an_idle_page(opened: Opened) -> None:
+    """A browser also works while it shows an empty page. So compare both."""
+    page, pids = opened.page, opened.browser_pids
+    page.open("about:blank")
+    wait_idle(page)
+    empty = share_of_core(page, pids)
+    page.open(opened.address)  # without the history of another test
+    page.wait(ALL_UP, TIMEOUT_S)
+    wait_idle(page)  # until the work after the start is done
+    used = share_of_core(page, pids)
+    print(f"\nempty page and idle page: {empty:.1f} and {used:.1f} %")
+    check("browser with an idle page, more than with an empty one", used - empty, 1, "% of a core")
+
+
+def test_the_leader_with_ten_pages(opened: Opened) -> None:
+    """Compare the leader without and with pages in turn, while tasks end all the time."""
+    cluster, page = opened.cluster, opened.page
+    page.open("about:blank")
+    leader = [cluster.pid(cluster.leader())]
+    cluster.submit("--array", "0-9999", "sleep", "0.5")
+    shares: dict[bool, list[float]] = {False: [], True: []}
+    for has_pages in (False, True) * ROUNDS:
+        with ExitStack() as stack:
+            for _ in range(10 * has_pages):
+                stack.enter_context(urlopen(Request(f"{opened.server}/messages", headers=opened.headers)))
+            wait_idle(page, ROUND_WINDOW_S / 2)
+            shares[has_pages].append(share_of_core(page, leader, ROUND_WINDOW_S))
+    cluster.run("cancel", "j1")
+    print(f"\nwithout and with ten pages: {shares}")
+    check("leader, for ten pages", median(map(sub, shares[True], shares[False])), 2.5, "% of a core")
+
+
+def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
+    """Let some time pass. The page does nothing for this."""
+    page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * window_s}))")
+
+
+def share_of_core(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
+    """Return how much processor time some processes use, in percent of a core."""
+    before_ms, began_s = cpu_ms(pids), time.monotonic()
+    wait_idle(page, window_s)
+    return (cpu_ms(pids) - before_ms) / (time.monotonic() - began_s) / 10

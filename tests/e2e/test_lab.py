@@ -1,0 +1,303 @@
+"""The Raft lab as a student uses it, with the mouse and the keyboard. ``scripts/nightly lab`` runs this file."""
+
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from urllib.request import urlopen
+
+import pytest
+
+from docs.lab.lessons import LESSONS, RULES
+from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, served_lab
+
+pytestmark = [pytest.mark.check("lab"), pytest.mark.browser, pytest.mark.nightly]
+
+BROKEN = "#properties .broken"
+ON_THEIR_WAY = ".message:not(.arrived, .lost)"
+BREAKS = {
+    "compare-logs": "Leader Completeness",
+    "vote-once": "Election Safety",
+    "own-term": "Leader Completeness",
+    "confirm-reads": "Reads are not old",
+}
+LOADING_TEXT = "document.querySelector('#loading-text')?.textContent"
+
+
+@pytest.fixture(scope="module")
+def loaded() -> Iterator[LabPage]:
+    with served_lab() as lab:
+        yield lab
+
+
+@pytest.fixture
+def lab(loaded: LabPage) -> Iterator[LabPage]:
+    """Yield the lab in free play. No test may cause an error in the page, or a request outside of its folder."""
+    loaded.page.errors.clear()
+    loaded.set_preferences()
+    loaded.press("Escape")
+    loaded.open()
+    yield loaded
+    requests = loaded.page.run("performance.getEntriesByType('resource').map(entry => entry.name)")
+    assert f"{loaded.url}lab.zip" in requests
+    assert [url for url in requests if not url.startswith(loaded.url)] == []
+    assert loaded.page.errors == []
+
+
+def state(lab: LabPage) -> list[str]:
+    """Return what the page shows of the cluster."""
+    timers = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
+    return [
+        lab.text("#nodes, #messages, #sentence, #narration, #tables, #proof, #properties"),
+        # The class "changed" depends on the step that was shown before.
+        lab.page.run("document.querySelector('#logs').innerHTML").replace(" changed", "").replace(' "', '"'),
+        *lab.page.run(timers),
+    ]
+
+
+def slider(lab: LabPage, attribute: str = "value") -> int:
+    """Return the number of the current step, or with "max" of the last one."""
+    return int(lab.page.run(f"document.querySelector('#position').{attribute}"))
+
+
+def node(number: int) -> str:
+    return f".node:nth-child({number})"
+
+
+def settle(lab: LabPage) -> None:
+    """Take steps until no message is on its way."""
+    while lab.text(ON_THEIR_WAY):
+        lab.press("ArrowRight")
+        assert not lab.text("#notice")
+
+
+def elect(lab: LabPage, number: int) -> None:
+    lab.click(node(number))
+    lab.click("#campaign")
+    settle(lab)
+    assert f"S{number}" in lab.text(".node.leader")
+
+
+def tab_to(lab: LabPage, selector: str) -> None:
+    for _ in range(100):
+        lab.press("Tab")
+        if lab.page.run(f"document.activeElement.matches('{selector}')"):
+            return
+    pytest.fail(f"Tab does not reach {selector}")
+
+
+@pytest.mark.parametrize("name", LESSONS)
+def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
+    lesson = LESSONS[name]
+    lab.set_preferences(motion=name == "election")  # without a graphics card, animations are slow
+    if name not in RULES:
+        lab.click("#show-lessons")
+    lab.click(f"{'#rules' if name in RULES else '#lessons'} a[href='#lesson={name}']")
+    lab.page.wait("document.querySelector('#question').textContent", TIMEOUT_S)
+    assert lab.text("#question") == lesson.question
+    lab.page.run("{ const speed = document.querySelector('#speed'); speed.value = speed.max }")
+    while slider(lab) < slider(lab, "max"):  # it pauses when a property breaks
+        lab.click("#play")
+        lab.page.wait("document.querySelector('#play').textContent == 'Play'", TIMEOUT_S)
+        assert not lab.text("#notice")
+    assert bool(lab.text(BROKEN)) == bool(lesson.off)
+    lab.click("#solved summary")
+    assert lab.text("#answer") == lesson.answer
+
+
+@pytest.mark.parametrize("name", RULES)
+def test_a_solution_breaks_its_property_only_without_the_rule(lab: LabPage, name: str) -> None:
+    lab.open(f"lesson={name}")
+    lab.press("End")
+    assert BREAKS[name] in lab.text(BROKEN)
+    assert re.search(r"S\d", lab.text("#proof"))
+    assert lab.text(".node.evidence")
+    if not lab.text("#rules"):
+        lab.click("#rules-title")
+    lab.click(f"#rules input[value={name}]")
+    assert not lab.text("#notice")
+    lab.press("End")
+    assert lab.text("#solved"), "all steps have run"
+    assert lab.text("#properties").count("✓") == 6
+
+
+@pytest.mark.parametrize("name", LESSONS)
+def test_each_step_fits_a_projector_and_is_the_same_on_the_way_back(lab: LabPage, name: str) -> None:
+    lab.open(f"lesson={name}")
+    states = []
+    for step in range(slider(lab, "max")):
+        states.append(state(lab))
+        lab.press("ArrowRight")
+        assert lab.text("#sentence"), step
+        assert lab.text("#section"), step
+        page = "document.documentElement"
+        assert lab.page.run(f"{page}.scrollHeight <= innerHeight && {page}.scrollWidth <= innerWidth"), step
+    while states:
+        lab.press("ArrowLeft")
+        assert state(lab) == states.pop()
+
+
+@pytest.mark.parametrize("start", ["steps=step*30&at=30", "lesson=own-term&at=12"])
+def test_a_link_restores_the_state_after_going_on_differently(lab: LabPage, start: str) -> None:
+    lab.open(start)
+    for selector in ("#back", "#back", node(4), "#crash", "#next", "#next", "#next", "#next", "#back"):
+        lab.click(selector)
+    # The page changes its address after a delay.
+    lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={slider(lab)}')", TIMEOUT_S)
+    before = state(lab), lab.text("#count, #rules-title")
+    lab.load(lab.page.run("location.hash.slice(1)"))
+    assert (state(lab), lab.text("#count, #rules-title")) == before
+
+
+def test_the_actions_on_nodes(lab: LabPage) -> None:
+    elect(lab, 1)
+    for button, place, expected in [
+        ("#submit", "#tables", "t1"),
+        ("#snapshot", "#logs", "snapshot"),
+        ("[title='Add the member S6']", "#tables tr:last-child", "t1"),
+        ("[title='Remove the member S2']", "#members", "+2"),
+        ("#crash", node(1), "down"),
+        ("#crash", node(1), "follower"),
+    ]:
+        lab.click(button)
+        settle(lab)
+        assert expected in lab.text(place).lower(), button
+    assert "S6" in lab.text("#nodes")
+
+
+def test_a_read_is_answered(lab: LabPage) -> None:
+    elect(lab, 1)
+    lab.click("#read")
+    while "answers the read" not in lab.text("#sentence"):
+        assert lab.text(ON_THEIR_WAY)
+        lab.press("ArrowRight")
+
+
+def test_cutting_a_link_and_a_group(lab: LabPage) -> None:
+    for buttons, cuts in [
+        (["#cuts button"], 1),
+        (["#cuts button"], 0),
+        (["#show-group", "#group input[value='2']", "#isolate"], 6),
+        (["#heal"], 0),
+    ]:
+        for button in buttons:
+            lab.click(button)
+        assert lab.page.run("document.querySelectorAll('#links .cut').length") == cuts
+
+
+def test_a_message_shows_its_fields_and_the_real_function(lab: LabPage) -> None:
+    elect(lab, 1)
+    lab.click("#submit")
+    lab.click(".message[title$=S2]")
+    assert {"term", "prevLogIndex", "prevLogTerm", "leaderCommit"} <= set(lab.text("#fields dt").split())
+    lab.click("#drop")
+    lab.click(".message[title$=S4]")
+    lab.click("#arrive")
+    assert ["Occupy" in lab.text(f"#logs tr:nth-child({1 + number})") for number in (2, 4)] == [False, True]
+    lab.click("#show-code")
+    source = (ROOT / lab.text("#code-name").partition(",")[0]).read_text(encoding="utf-8")
+    assert "def " in lab.text("#source")
+    assert "".join(lab.text("#source").split()) in "".join(source.split())
+
+
+def test_the_keyboard_is_enough(lab: LabPage) -> None:
+    for selector in (node(3), "#campaign", ".message", "#drop", "#next", "#show-code"):
+        tab_to(lab, selector)
+        lab.press("Enter")
+    assert lab.text("#source")
+    lab.press("Escape")
+    lab.press("5")
+    tab_to(lab, "#crash")
+    lab.press("Enter")
+    assert "S5" in lab.text(".node.down")
+    assert slider(lab) == 4
+    lab.press("Home")
+    assert not lab.text(".node.down")
+
+
+def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
+    background = "getComputedStyle(document.body).backgroundColor"
+    light = lab.page.run(background)
+    lab.set_preferences(dark=True)
+    assert lab.page.run(background) != light
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "nonsense",
+        "%ff%00=%",
+        "lesson=../../../etc/passwd",
+        "lesson=<img src=x>",
+        "lesson=election&from=9999",
+        "off=everything",
+        "at=-1",
+        "at=7",
+        "steps=__import__('js').close()",
+        "steps=tick_1_99999999",
+        "steps=step*99999",
+        "steps=crash_9",
+        "steps=arrive_77",
+        "steps=step%0Acrash_1",
+        pytest.param("steps=" + "heal," * 12_500, id="long"),
+    ],
+)
+def test_a_wrong_address_gets_a_message_and_the_lab_goes_on(lab: LabPage, address: str) -> None:
+    lab.open(address)
+    assert "cannot be opened" in lab.text("#notice")
+    assert len(lab.text("#notice")) < 300
+    assert not lab.page.run("document.images.length")
+    lab.press("ArrowRight")
+    assert slider(lab) == 1
+
+
+def test_a_wrong_address_at_the_start(lab: LabPage) -> None:
+    lab.load("lesson=paxos")
+    assert "paxos" in lab.text("#notice")
+    assert "S5" in lab.text("#nodes")
+
+
+def test_loading_shows_its_progress(lab: LabPage) -> None:
+    watch = f"""window.texts = new Set()
+        new MutationObserver(() => texts.add({LOADING_TEXT}))
+            .observe(document, {{ subtree: true, childList: true, characterData: true }})"""
+    added = lab.page.send("Page.addScriptToEvaluateOnNewDocument", source=watch)
+    lab.load()
+    lab.page.send("Page.removeScriptToEvaluateOnNewDocument", **added)
+    percents = [int(number) for number in re.findall(r"(\d+) ?%", lab.page.run("[...texts].join()"))]
+    assert percents == sorted(percents)
+    assert percents[0] < percents[-1] == 100
+
+
+def test_a_missing_or_damaged_file_gets_a_message(lab: LabPage) -> None:
+    def expect(problem: str) -> None:
+        lab.page.send("Network.clearBrowserCache")
+        lab.start_loading(lab.url)
+        lab.page.wait(f"/could not start.*{problem}/.test({LOADING_TEXT})", TIMEOUT_S)
+
+    path = lab.folder / "pyodide" / "pyodide.asm.wasm"
+    content = path.read_bytes()
+    try:
+        path.unlink()
+        expect("404")
+        path.write_bytes(content[:1000])
+        expect("WebAssembly")
+    finally:
+        path.write_bytes(content)
+        lab.page.send("Network.clearBrowserCache")
+        lab.load()
+        lab.page.errors.clear()
+
+
+def test_the_script_serves_the_lab_until_ctrl_c() -> None:
+    with subprocess.Popen(
+        [ROOT / "scripts" / "lab", "--port", "0"], stdout=subprocess.PIPE, text=True
+    ) as server:
+        try:
+            assert server.stdout
+            [url] = re.findall(r"http://127\.0\.0\.1:\d+/", server.stdout.readline())
+            with urlopen(f"{url}licences.txt") as answer:
+                assert b"Pyodide" in answer.read()
+        finally:
+            server.send_signal(signal.SIGINT)
+    assert server.returncode == 0

@@ -1,0 +1,325 @@
+"""Programs give the same results with `RaftExecutor` as with ``ProcessPoolExecutor``.
+
+Each program checks its results itself. Its ``Pool`` has one process: a real pool, or one slot of a cluster.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from secrets import token_hex
+
+import pytest
+
+from tests.e2e.conftest import ProcessCluster, plain_cluster
+from tests.e2e.test_runtime_env import elsewhere, files_that_contain
+
+POOLS = {
+    "pool": "from concurrent.futures import ProcessPoolExecutor as Executor",
+    "cluster": "from raftctl import RaftExecutor as Executor",
+}
+POOL = "\ndef Pool(*args, **options): return Executor(1, *args, **options)"
+
+Run = Callable[..., subprocess.CompletedProcess[str]]
+
+# The real pool shows only that the tests expect the right results.
+BOTH = pytest.mark.parametrize("kind", ["cluster", "pool"])
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[ProcessCluster]:
+    """A cluster with one slot."""
+    with plain_cluster(1) as made:
+        yield made
+
+
+@pytest.fixture
+def run(single: ProcessCluster, tmp_path: Path) -> Run:
+    """Runs a program, which must succeed. `words` are the arguments of Python."""
+
+    def run(
+        program: str, *words: str, kind: str = "cluster", is_local: bool = True
+    ) -> subprocess.CompletedProcess[str]:
+        (tmp_path / "pools.py").write_text(POOLS[kind] + POOL)
+        (tmp_path / "work").mkdir(exist_ok=True)
+        (tmp_path / "work" / "__init__.py").touch()
+        for name in ("my program.py", "work/program.py"):
+            (tmp_path / name).write_text(program)
+        ended = subprocess.run(
+            [sys.executable, *(words or ["my program.py"])],
+            cwd=tmp_path,
+            env=single.environment if is_local else elsewhere(single, tmp_path),
+            capture_output=True,
+            text=True,
+            timeout=100,
+            check=False,
+        )
+        assert ended.returncode == 0, ended.stderr
+        return ended
+
+    return run
+
+
+VARIABLES = """
+import functools, os, sys
+from pools import Pool
+
+MODEL, COUNT, CACHE, LIMIT, TABLE = None, 0, {}, None, None
+ALIAS = CACHE
+os.environ["PROXY"] = "of the program"
+MISSING = object()
+class Default: pass
+DEFAULT = Default()
+
+class Holder:
+    loads = 0
+    def load(self):
+        global COUNT
+        COUNT += 1
+        Holder.loads += 1
+
+def setup(number, table):
+    global MODEL, TABLE
+    MODEL, TABLE = [number], table
+    globals()["LIMIT"] = 3
+    os.environ["DEVICE"] = "gpu"
+    del os.environ["PROXY"]
+    os.chdir("work")
+    sys.setrecursionlimit(2345)
+
+def remembered(function):
+    known = []
+    @functools.wraps(function)
+    def wrapper():
+        known.append(function())
+        return known
+    return wrapper
+
+@remembered
+def count():
+    Holder().load()
+    CACHE[len(CACHE)] = DEFAULT and MISSING
+    return COUNT, Holder.loads, len(CACHE)
+
+def look(absent=MISSING, default=DEFAULT, seen=[]):
+    seen.append(1)
+    assert default is DEFAULT and "PROXY" not in os.environ
+    assert absent is MISSING and all(value is MISSING for value in CACHE.values())
+    place = os.environ["DEVICE"], os.path.basename(os.getcwd()), sys.getrecursionlimit()
+    return MODEL, LIMIT, len(TABLE), len(seen), place
+
+def model():
+    return MODEL
+
+def has_alias():
+    return ALIAS is CACHE
+
+with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
+    assert [pool.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
+    assert pool.submit(look).result() == ([10], 3, 400_000, 1, ("gpu", "work", 2345))
+    new_name = os.environ["NEW"] = "the surroundings are sent again"
+    assert pool.submit(look).result() == ([10], 3, 400_000, 2, ("gpu", "work", 2345))
+    assert pool.submit(count).result()[-1] == (3, 3, 3)
+    assert other.submit(model).result() is None
+    assert [other.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
+    assert other.submit(has_alias).result()
+"""
+
+CHANGES = """
+    COUNT = Holder.loads = 50
+    assert pool.submit(count).result()[-1] == (51, 51, 4)
+    CACHE["more"] = MISSING
+    another_name = 1
+    assert pool.submit(count).result()[-1] == (52, 52, 2)
+    for MODEL in ("new", None, "new"):
+        assert pool.submit(model).result() == MODEL
+    def model():
+        return "defined again"
+    assert pool.submit(model).result() == "defined again"
+    MISSING, DEFAULT = object(), Default()
+    assert pool.submit(lambda one=MISSING, other=DEFAULT: one is MISSING and other is DEFAULT).result()
+"""
+
+
+@BOTH
+def test_variables_that_an_initializer_or_function_has_set_stay(run: Run, kind: str) -> None:
+    # A pool never sees what the program changes later.
+    run(VARIABLES + (CHANGES if kind == "cluster" else ""), kind=kind)
+
+
+SPAWN = """
+import dataclasses, logging, multiprocessing, os, socket, sys, warnings
+from pools import Pool
+
+logging.basicConfig(filename="log.txt", format="%(message)s")
+warnings.simplefilter("error", UserWarning)
+CONNECTION = socket.socketpair()
+CALLS = []
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+def setup(point):
+    CALLS.append(point)
+
+def work(point):
+    logging.warning("call %d", point.x)
+    CALLS.append(point)
+    return __name__, CONNECTION[0].send(b"x"), CALLS
+
+if __name__ == "__main__":
+    CALLS.append("only in the program")
+    with Pool(multiprocessing.get_context("spawn"), setup, (Point(0),)) as pool:
+        assert pool.submit(work, Point(1)).result() == ("__mp_main__", 1, [Point(0), Point(1)])
+        new_name = 1
+        assert pool.submit(work, Point(2)).result()[2] == [Point(0), Point(1), Point(2)]
+        assert isinstance(pool.submit(warnings.warn, "old").exception(), UserWarning)
+"""
+
+
+@BOTH
+def test_with_spawn_each_interpreter_imports_the_main_file(run: Run, kind: str, tmp_path: Path) -> None:
+    run(SPAWN, kind=kind)
+    assert (tmp_path / "log.txt").read_text() == "call 1\ncall 2\n"
+
+
+@pytest.mark.parametrize("words", [(), ("-m", "work.program")])
+def test_spawn_and_initializers_work_on_other_machines(run: Run, words: tuple[str, ...]) -> None:
+    further = """
+        table = pool.submit(Point, 3)
+        assert pool.submit(lambda point: CALLS[-1:] + [point], table).result() == [Point(2), Point(3)]
+    multiprocessing.set_start_method("forkserver")
+    with Pool(initializer=setup, initargs=(bytes(400_000),)) as pool:
+        assert pool.submit(lambda: (__name__, len(CALLS[0]))).result() == ("__mp_main__", 400_000)
+"""
+    run(SPAWN + further, *words, is_local=False)
+
+
+BROKEN = """
+import multiprocessing, socket
+from concurrent.futures.process import BrokenProcessPool
+from pools import Pool
+from tests.support import wait_until
+
+def is_broken(pool):
+    try:
+        pool.submit(abs, 1).exception()
+    except BrokenProcessPool:
+        return True
+
+CONNECTION = socket.socket()
+def send(): return CONNECTION
+def work(): return send()
+
+for options in ({"mp_context": multiprocessing.get_context("spawn")}, {"initializer": int, "initargs": "x"}):
+    with Pool(**options) as pool:
+        error = pool.submit(abs, 1).exception()
+        if __name__ != "__main__":
+            raise error
+        assert isinstance(error, BrokenProcessPool)
+        print(error, error.__cause__)
+        wait_until(lambda: is_broken(pool), 20, "it refuses further calls")
+with Pool() as pool:
+    print(pool.submit(work).exception())
+"""
+
+
+def test_errors_say_what_to_change(run: Run) -> None:
+    unguarded, _, rest = run(BROKEN).stdout.partition("invalid literal for int()")
+    assert 'if __name__ == "__main__"' in unguarded
+    for words in ("global variable CONNECTION", "function send", "initializer=", '"spawn"'):
+        assert words in rest
+
+
+def test_spawn_without_a_main_file_says_so_and_sends_the_functions(run: Run) -> None:
+    program = """
+import multiprocessing, pools
+def work(): return 7
+assert pools.Pool(multiprocessing.get_context("spawn")).submit(work).result() == 7
+"""
+    assert "cannot import the main file" in run("", "-c", program).stderr
+
+
+CLASSES = """
+import dataclasses, enum, multiprocessing, sys, typing
+from pools import Pool
+
+@dataclasses.dataclass(slots=True)
+class Point:
+    x: int
+
+@dataclasses.dataclass(slots=True, frozen=True)
+class Frozen:
+    x: int
+
+class Slots(Point):
+    __slots__ = ("__hidden", "__weakref__")
+    def __init__(self, x):
+        self.x = self.__hidden = x
+
+class Pair(typing.NamedTuple):
+    x: int
+
+class Color(enum.IntFlag):
+    RED = 1
+
+@dataclasses.dataclass(slots=True)
+class Failure(Exception):
+    x: int
+
+class Outer:
+    @dataclasses.dataclass(slots=True)
+    class Inner:
+        x: int
+        def rate(self):
+            return RATE
+
+def create(cls, example):
+    assert cls(1) == example
+    return cls(1)
+
+def use(queue):
+    with LOCK:
+        SHARED["key"] = "value"
+    queue.put(1)
+    EVENT.set()
+    return queue.get()
+
+def setup(event):
+    global EVENT
+    EVENT = event
+
+def with_manager():
+    global LOCK, SHARED
+    with multiprocessing.Manager() as manager:
+        LOCK, SHARED, event = manager.Lock(), manager.dict(), manager.Event()
+        with Pool(initializer=setup, initargs=(event,)) as pool:
+            assert [pool.submit(use, manager.Queue()).result() for _ in range(2)] == [1, 1]
+        assert event.is_set() and SHARED["key"] == "value"
+
+RATE = 1
+with Pool() as pool:
+    for cls in (Point, Frozen, Slots, Pair, Color, Failure, Outer.Inner):
+        found = pool.submit(create, cls, cls(1)).result()
+        assert type(found) is cls and found == cls(1), cls
+RATE = 2
+assert found.rate() == 2, "a result does not change the classes of the program"
+multiprocessing.current_process().authkey = sys.argv[1][::-1].encode()
+with_manager()
+with Pool() as pool:
+    for _ in range(8):  # a fork of a program with an open client used to crash in about half of the cases
+        with multiprocessing.Manager() as manager:
+            pool.submit(manager.Queue().put, 1).result()
+"""
+
+
+@BOTH
+def test_objects_of_the_program_and_of_its_managers_arrive(
+    run: Run, kind: str, single: ProcessCluster
+) -> None:
+    key = token_hex(10)
+    run(CLASSES, "my program.py", key[::-1], kind=kind)
+    assert not files_that_contain(key, single.directory)

@@ -1,0 +1,307 @@
+"""A task runs as if it ran in the shell or program that submitted it: its directory, environment and modules."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from secrets import token_hex
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl import Client, RaftExecutor
+from raftctl.cli.dispatch import run
+from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
+from tests.e2e import pools
+from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
+from tests.raftd.slot.test_projects import UV
+
+DOCUMENT = ROOT / "docs" / "rules" / "sdk.md"
+
+
+@pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
+def test_a_program_does_on_the_cluster_what_the_documentation_says(
+    pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
+) -> None:
+    for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
+        monkeypatch.setenv(name, pair.environment[name])
+    if "cancel_on_disconnect" in title:
+        pair.run("settings", "client_timeout_ms=2000")
+    page = DOCUMENT.read_text(encoding="utf-8")
+    [documented] = re.findall(rf"^\| {re.escape(title)} \| .+ \| (.+) \|$", page, re.MULTILINE)
+    assert pools.outcome(pools.CASES[title], "RaftExecutor") == documented
+
+
+def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
+    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / "some data"
+    directory.mkdir()
+    (directory / "job.sh").write_text('#!/bin/sh\necho "$SECRET" > result.txt\npwd\n')
+    (directory / "job.sh").chmod(0o755)
+    (directory / "job.json").write_text('{"kind": "shell", "args": ["./job.sh"]}')
+    for words in (["shell", "--", "./job.sh"], ["--file", "job.json"]):
+        ended = subprocess.run(
+            [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *words],
+            cwd=directory,
+            env={**pair.environment, "SECRET": "tiger", "PYTHONPATH": os.getcwd()},
+            capture_output=True,
+            text=True,
+            timeout=100,
+            check=False,
+        )
+        assert ended.returncode == 0, ended.stderr
+        assert (directory / "result.txt").read_text() == "tiger\n"
+        (directory / "result.txt").unlink()
+        assert "tiger" not in ended.stdout, "the environment of the submitter is not shown"
+    monkeypatch.setenv("XDG_STATE_HOME", str(pair.home))
+    monkeypatch.setenv("SECRET", "tiger")
+    monkeypatch.chdir(directory)
+    with Client(pair.name) as client:
+        [ended_task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout_s=60)
+        assert client.result(ended_task) == os.fsencode(directory) + b"\n"
+    assert (directory / "result.txt").read_text() == "tiger\n"
+    words = ["submit", "--wait", "-o", "json", "--cwd"]
+    private = pair.run(*words, "private", "shell", "--", "pwd").json()
+    assert str(tmp_path) not in private["result"]["text"]
+    refused = pair.run("submit", "--cwd", str(tmp_path / "nowhere"), "shell", "--", "pwd", code=2)
+    assert "nowhere" in refused.stderr
+
+
+ELSEWHERE = """
+import os, shutil, sys
+from raftctl import RaftExecutor
+from helper import double
+
+def look():
+    import pack.late
+    return pack.late.TEXT, double(21), os.getenv("SECRET"), os.getcwd(), os.getenv("PATH")
+
+with RaftExecutor(inherit_env=["SECRET"]) as executor:
+    executor.submit(double, 1).result()
+    os.chdir("/")
+    shutil.rmtree(os.path.dirname(os.path.abspath(sys.argv[0])))
+    print(*executor.submit(look).result(), sep="|")
+"""
+
+
+def elsewhere(cluster: ProcessCluster, home: Path) -> dict[str, str]:
+    """Return the environment of a program on another machine: it knows only the join file of the cluster."""
+    return {
+        **cluster.environment,
+        "XDG_STATE_HOME": str(home),
+        "RAFTCTL_CLUSTER": "",
+        "RAFTCTL_JOIN_FILE": str(cluster.join_file),
+    }
+
+
+def test_functions_on_another_machine_find_the_modules_of_their_program(
+    pair: ProcessCluster, tmp_path: Path
+) -> None:
+    """Simulate a program on another machine: the cluster cannot use the program's files.
+
+    The program's environment hides that the cluster is local, and the program deletes its files before the last call.
+    """
+    files = {
+        "program.py": ELSEWHERE,
+        "helper.py": "def double(n): return 2 * n",
+        "pack/__init__.py": "",
+        "pack/late.py": "import pkgutil; TEXT = pkgutil.get_data('pack', 'data.txt').decode()",
+        "pack/data.txt": "some data",
+    }
+    directory = tmp_path / "program"
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+    ended = subprocess.run(
+        [sys.executable, directory / "program.py"],
+        cwd=directory,
+        env={**elsewhere(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stderr
+    text, number, secret, where, path = ended.stdout.strip().split("|")
+    assert (text, number, secret) == ("some data", "42", "tiger")
+    assert where.startswith(str(pair.home)), "a private directory of the node"
+    assert path != "/nowhere"
+    newest = pair.tasks("--limit", "1")[-1]
+    assert "tiger" not in str(newest)
+
+
+PROGRAM = """
+import multiprocessing
+import pickle
+import sys
+from dataclasses import dataclass
+
+from options import train
+from raftctl import RaftExecutor
+
+count = 0
+
+@dataclass
+class Point:
+    x: int
+
+    def move(self):
+        global count
+        count += 1
+
+def square(x):
+    return x * x
+
+def pool(method):
+    with multiprocessing.get_context(method).Pool(2) as workers:
+        return workers.map(square, range(5))
+
+def look(point):
+    import __main__
+    assert __main__.square(3) == 9
+    assert type(pickle.loads(pickle.dumps(point))) is Point
+    with RaftExecutor() as executor:
+        inner = executor.submit(Point, 2).result()
+    assert type(inner) is __main__.Point
+    return inner, sys.argv[1:]
+
+if __name__ == "__main__":
+    with RaftExecutor() as executor:
+        assert list(executor.map(train, range(3))) == [0.0, 0.5, 1.0]
+        assert list(executor.map(pool, ["fork", "spawn"])) == [[0, 1, 4, 9, 16]] * 2
+        point, arguments = executor.submit(look, Point(1)).result()
+    assert arguments == ["--lr", "0.5"]
+    assert type(point) is Point
+    point.move()
+    assert count == 1, "a result must not change the classes of the program"
+    print("done")
+"""
+
+OPTIONS = """
+import argparse
+parser = argparse.ArgumentParser()
+parser.add_argument("--lr", type=float, default=0.1)
+ARGS = parser.parse_args()
+def train(x): return x * ARGS.lr
+"""
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_functions_see_the_main_program_as_in_a_process_pool(
+    pair: ProcessCluster, tmp_path: Path, is_local: bool
+) -> None:
+    (tmp_path / "my-program.py").write_text(PROGRAM)  # this name cannot be imported
+    (tmp_path / "options.py").write_text(OPTIONS)
+    ended = subprocess.run(
+        [sys.executable, "my-program.py", "--lr", "0.5"],
+        cwd=tmp_path,
+        env=pair.environment if is_local else elsewhere(pair, tmp_path),
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert ended.stdout == "done\n", ended.stderr
+
+
+VISIBLE = "visible-argument"
+CHECK = '[ "$OWN" = "$INHERITED" ] && [ -n "$OWN" ]'
+"""A program that succeeds if it has got both variables."""
+
+
+def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory: Path) -> list[str]:
+    """Submit tasks that need a secret from `Submission.env`, and the same one from the environment of this process."""
+    secret = os.environ["INHERITED"]
+    program = Submission("shell", ("sh", "-c", CHECK), env={"OWN": secret}, inherit_env=("INHERITED",))
+    single = client.submit(replace(program, args=(*program.args, VISIBLE)))
+    array = client.submit(replace(program, array=ArrayRange(0, 1)))
+    several, _ = client.submit_many([program, replace(program, env={"OWN": "other"})])
+    assert isinstance(several, Accepted), several
+    first, second = GraphTask(program), GraphTask(program, (GraphEdge(0),))
+    graph = client.submit_graph(Graph((first, second)))
+    other = client.submit(Submission("noop", env={"OWN": secret}))
+
+    def look() -> bool:
+        return os.environ["OWN"] == os.environ["INHERITED"] != ""
+
+    call = client.with_options(env={"OWN": secret}, inherit_env=["INHERITED"]).call(look)
+    assert call.result(60)
+    options = ("--env", f"OWN={secret}", "--inherit-env", "INHERITED")
+    raftctl("submit", "--wait", *options, "shell", "--", "sh", "-c", CHECK)
+    work = {"kind": "shell", "args": program.args, "env": {"OWN": secret}, "inherit_env": ["INHERITED"]}
+    (directory / "work.json").write_text(json.dumps(work))
+    raftctl("submit", "--wait", "--file", str(directory / "work.json"))
+    return [single.task_id, *array.task_ids, several.task_id, *graph.task_ids, other.task_id]
+
+
+def files_that_contain(text: str, directory: Path) -> set[Path]:
+    """Search the directory of a cluster, whose nodes may delete files and directories meanwhile."""
+    found = set()
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with suppress(FileNotFoundError):
+            if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
+                found.add(path)
+    return found
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
+    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    secret = token_hex(10)
+    monkeypatch.setenv("INHERITED", secret)
+    monkeypatch.setenv("XDG_STATE_HOME", str(pair.home if is_local else tmp_path))
+    if is_local:
+        monkeypatch.setenv("RAFTCTL_CLUSTER", pair.name)
+    else:  # as on another machine: nothing there belongs to the cluster
+        monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(pair.join_file))
+
+    def raftctl(*words: str) -> None:
+        assert run(words) == 0, words
+
+    with Client() as client:
+        ids = submit_in_every_way(client, raftctl, tmp_path)
+        monkeypatch.setenv("INHERITED", "changed")
+        ids.append(client.retry(ids[0]).task_id)
+        assert {task.state for task in client.wait(ids, timeout_s=60)} == {"succeeded"}
+        for node in pair.nodes():
+            client.admin.take_snapshot(node)
+        answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
+        answers += client.watch(task_id=ids[0], from_index=1, to_index=client.task(ids[0]).changed_index)
+        answers += [client.blob_get(one.blob.digest) for one in client.blobs()]
+    shown = "".join(map(repr, answers))
+    assert "OWN" in shown
+    assert secret not in shown
+    written = {path.suffix for path in files_that_contain(VISIBLE, pair.directory)}
+    assert {".wal", ".snapshot"} <= written, "this test finds what the nodes have written"
+    assert not files_that_contain(secret, pair.directory)
+
+
+def test_a_project_can_need_an_old_cloudpickle(
+    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A script takes the place of uv, and a package that cannot do anything the place of cloudpickle."""
+    uv, project = tmp_path / "bin" / "uv", tmp_path / "project"
+    uv.parent.mkdir()
+    uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
+    uv.chmod(0o755)
+    (project / "cloudpickle").mkdir(parents=True)
+    (project / "cloudpickle" / "__init__.py").write_text("__version__ = '2.2.1'")
+    (project / "requirements.txt").write_text("cloudpickle==2.2.1")
+    monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
+    one = cluster(1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(one.home))
+
+    def version() -> Any:
+        import cloudpickle
+
+        return cloudpickle.__version__
+
+    with RaftExecutor(cluster=one.name, project=project) as executor:
+        assert executor.submit(version).result(60) == "2.2.1"

@@ -1,0 +1,261 @@
+"""Upgrades from release 0.4.0 to this checkout. Only ``scripts/nightly`` runs this file, because it takes minutes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sysconfig
+import tomllib
+import venv
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftd import __version__
+from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.slot.syscalls import descendants, process_table, send_signal
+from tests.e2e import upgrade_client
+from tests.e2e.conftest import COMMAND_TIMEOUT_S, PATIENT, ROOT, ClusterFactory, ProcessCluster
+from tests.support import wait_until
+from tests.support.old_versions import source_of
+
+pytestmark = [pytest.mark.check("upgrade"), pytest.mark.timeout(1800)]
+
+OLD_VERSION, OLD_COMMIT = "0.4.0", "758639bb"
+PACKAGES = ("raftd", "raftctl")
+WORKLOAD = ("programs", "calls", "batches", "lazy_imports")
+"""The steps of ``upgrade_client`` that any client can run on any node. A new client's ``nested`` needs new nodes."""
+
+FAKE_UV = """#!/bin/sh
+[ "$1" != venv ] || exec "$(dirname "$0")/python" -m venv --without-pip "$3"
+"""
+
+
+class Installation:
+    """A virtual environment with its own copy of the project. It shares third-party packages with the tests."""
+
+    def __init__(self, cluster: ProcessCluster, prefix: Path, source: Path) -> None:
+        venv.create(prefix, symlinks=True)
+        [self._packages] = prefix.glob("lib/*/site-packages")
+        (self._packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+        (prefix / "bin/uv").write_text(FAKE_UV)
+        (prefix / "bin/uv").chmod(0o755)
+        self._python = prefix / "bin/python"
+        self._home = cluster.home
+        self._environment = cluster.environment
+        del self._environment["PYTHONPATH"]
+        self._environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every process compiles the project again
+        self.client = str(shutil.copy(upgrade_client.__file__, cluster.home))
+        self.install(source)
+
+    def install(self, source: Path) -> None:
+        """Replace the installed version as pip does: delete all its files and bytecode, then write the new files."""
+        for directory in list(self._packages.glob("raft*")):
+            shutil.rmtree(directory)
+        for name in PACKAGES:
+            shutil.copytree(
+                source / name, self._packages / name, ignore=shutil.ignore_patterns("__pycache__")
+            )
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        metadata = self._packages / f"raft_scheduler-{project['version']}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")
+        kinds = (f"{name} = {target}\n" for name, target in project["entry-points"]["raftd.tasks"].items())
+        (metadata / "entry_points.txt").write_text("".join(("[raftd.tasks]\n", *kinds)))
+
+    @contextmanager
+    def python(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+        """Start Python, and kill it at the end of the block. Its stderr goes to the test report."""
+        with subprocess.Popen(
+            [self._python, *arguments],
+            cwd=self._home,
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def raftctl(self, *arguments: str, code: int = 0) -> str:
+        """Run a command, check its exit code, and return its stdout."""
+        with self.python("-m", "raftctl", *arguments) as process:
+            return finish(process, code)
+
+    def start_cluster(self, members: int) -> None:
+        """Start the members and one worker, with one slot each."""
+        config = self._home / "config.toml"
+        config.write_text(f"{PATIENT}slot_nice = 0\n")  # on a busy machine, low-priority slots would starve
+        self.raftctl(
+            "cluster",
+            "up",
+            f"-n{members}",
+            "--workers=1",
+            "--slots=1",
+            "--timeout=120s",
+            f"--config={config}",
+        )
+
+    def run_steps(self, *steps: str) -> None:
+        """Run these functions of ``upgrade_client``."""
+        with self.python(self.client, *steps) as process:
+            finish(process)
+
+
+def finish(process: subprocess.Popen[str], code: int = 0) -> str:
+    """Wait for a process, check its exit code, and return its stdout."""
+    stdout, _ = process.communicate(timeout=COMMAND_TIMEOUT_S)
+    assert process.returncode == code, f"{process.args!r}\n{stdout}"
+    return stdout
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source code of 0.4.0."""
+    try:
+        return source_of(
+            OLD_COMMIT, tmp_path_factory.mktemp("release") / "source", *PACKAGES, "pyproject.toml"
+        )
+    except subprocess.CalledProcessError as error:
+        pytest.fail(
+            f"cannot read release {OLD_VERSION} (commit {OLD_COMMIT}) from git: {error.stderr.decode()}"
+            "use a full clone, or run: git fetch --unshallow"
+        )
+
+
+@contextmanager
+def under_load(cluster: ProcessCluster, client: Installation) -> Iterator[None]:
+    """Keep a client submitting and checking tasks during the block."""
+    with client.python(client.client, "load") as process:
+        wait_until((cluster.home / f"working-{process.pid}").exists, COMMAND_TIMEOUT_S, "the first results")
+        yield
+        (cluster.home / "stop").touch()
+        finish(process)
+
+
+@contextmanager
+def only_on(cluster: ProcessCluster, node: str) -> Iterator[None]:
+    """Schedule all tasks on one node during the block."""
+    others = cluster.nodes().keys() - {node}
+    cluster.run("node", "cordon", *others)
+    yield
+    cluster.run("node", "uncordon", *others)
+
+
+def check_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
+    """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
+    cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
+    cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
+    nodes = {name: __version__ if name in upgraded else OLD_VERSION for name in cluster.nodes()}
+    expected = BASE_FORMAT if OLD_VERSION in nodes.values() else FORMAT
+    assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
+    wait_until(lambda: cluster.json("version")["format"] == expected, 60, f"format {expected}")
+
+
+def check_no_task_failed(cluster: ProcessCluster) -> None:
+    """Check the attempts too, because a retry would hide a slot that crashed on an import."""
+    tasks = cluster.tasks()
+    assert tasks
+    for task in tasks:
+        expected = "failed" if task["name"] == upgrade_client.EXPECTED_FAILURE else "succeeded"
+        assert task["state"] == expected, task
+        assert all(attempt["outcome"] != "crashed" for attempt in task["attempts"]), task
+
+
+def respawn(cluster: ProcessCluster, node: str, module: str) -> None:
+    """Kill an idle node's processes that were started with ``python -m module``, and wait for a new slot."""
+
+    def find(name: str) -> set[int]:
+        return {pid for pid in descendants((cluster.pid(node),), process_table()) if name in argv_of(pid)}
+
+    slots, victims = find("raftd.slot.main"), find(module)
+    assert victims
+    send_signal(victims, signal.SIGKILL)
+    wait_until(lambda: find("raftd.slot.main") - slots, 60, f"a new slot after killing {module}")
+
+
+def argv_of(pid: int) -> list[str]:
+    """Return the arguments of a process, or nothing if it has exited."""
+    try:
+        return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def test_rolling_upgrade(
+    cluster: ClusterFactory,
+    tmp_path: Path,
+    release: Path,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    farm = cluster(0)
+    old, new = Installation(farm, tmp_path / "old", release), Installation(farm, tmp_path / "new", ROOT)
+    old.start_cluster(members=3)
+    check_versions(farm, upgraded=set())
+    old.run_steps("enqueue", *WORKLOAD, "nested")
+    new.run_steps(*WORKLOAD)
+
+    with under_load(farm, old), under_load(farm, new):
+        new.raftctl("node", "restart", "n1")
+        new.raftctl("node", "restart", "n2")
+        check_versions(farm, upgraded={"n1", "n2"})
+        for leader, node in (("n3", "n1"), ("n2", "w1")):  # old leader and new executor, then the reverse
+            farm.run("raft", "transfer-leader", leader)
+            with only_on(farm, node):
+                old.run_steps(*WORKLOAD, "nested")
+                new.run_steps(*WORKLOAD)
+
+        old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
+        check_versions(farm, upgraded={"n2"})
+        new.raftctl("node", "restart", "n1")
+        new.raftctl("node", "restart", "n3")
+        check_versions(farm, upgraded={"n1", "n2", "n3"})
+        new.raftctl("node", "restart", "w1")
+        check_versions(farm, upgraded={"n1", "n2", "n3", "w1"})
+
+    farm.run("node", "label", "w1", "gate=open")
+    for client in (old, new):
+        client.run_steps("collect", *WORKLOAD, "nested")
+    check_no_task_failed(farm)
+    old.raftctl("node", "restart", "n1", code=1)
+    assert f"has format {FORMAT}" in capfd.readouterr().err
+
+
+def test_install_over_running_nodes(cluster: ClusterFactory, tmp_path: Path, release: Path) -> None:
+    farm = cluster(0)
+    # Slots fork an interpreter for clients in their own environment, and spawn one for the others.
+    shared, old = (
+        Installation(farm, tmp_path / "shared", release),
+        Installation(farm, tmp_path / "old", release),
+    )
+    shared.start_cluster(members=1)
+    with only_on(farm, "w1"):
+        farm.run("run", "true")  # this slot has started, but has none of its lazy imports
+    with only_on(farm, "n1"):
+        shared.run_steps("enqueue", "programs", "calls")
+
+    def run_workload(node: str) -> None:
+        with only_on(farm, node):
+            shared.run_steps(*WORKLOAD)
+            old.run_steps(*WORKLOAD, "nested")
+
+    shared.install(ROOT)
+    run_workload("w1")
+    run_workload("n1")
+    respawn(farm, "n1", "raftd.slot.main")
+    run_workload("n1")
+    respawn(farm, "w1", "raftd.executor.supervisor")
+    run_workload("w1")
+    check_versions(farm, upgraded=set())
+
+    shared.raftctl("cluster", "restart", "--rolling", "--drain")
+    check_versions(farm, upgraded={"n1", "w1"})
+    farm.run("node", "label", "w1", "gate=open")
+    shared.run_steps("collect", "nested")
+    check_no_task_failed(farm)

@@ -1,0 +1,109 @@
+"""The recipes of docs/rendering.md with a real Blender and ffmpeg, while the leader is killed.
+
+Only ``scripts/nightly`` runs this file, because it needs these two programs. It leaves the frames side by side in
+``build/blender.png``; ``docs/images/blender.png`` is a copy.
+"""
+
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import ROOT, ClusterFactory
+from tests.e2e.test_docs import Command, File, follow, steps
+from tests.support import wait_until
+
+pytestmark = pytest.mark.check("blender")
+
+FRAMES = 6
+
+MAKE_SCENE = f"""
+import bpy, os
+scene = bpy.context.scene
+scene.render.engine = "CYCLES"
+scene.cycles.samples, scene.cycles.use_denoising = 4, False
+scene.render.resolution_x, scene.render.resolution_y = 160, 120
+scene.view_settings.view_transform = "Standard"
+scene.world.node_tree.nodes["Background"].inputs["Color"].default_value = (0.8, 0.8, 0.8, 1)
+scene.camera.data.lens = 90
+scene.frame_end = {FRAMES}
+grid = bpy.data.images.new("grid", 256, 256)
+grid.generated_type = "COLOR_GRID"
+grid.save_render(os.path.abspath("tex/grid.png"))
+cube = bpy.data.objects["Cube"]
+material = cube.active_material.node_tree
+texture = material.nodes.new("ShaderNodeTexImage")
+texture.image = bpy.data.images.load(os.path.abspath("tex/grid.png"))
+texture.image.filepath = "//tex/grid.png"
+material.links.new(texture.outputs["Color"], material.nodes["Principled BSDF"].inputs["Base Color"])
+for frame in (1, {FRAMES}):
+    cube.rotation_euler.z = frame / 4
+    cube.keyframe_insert("rotation_euler", frame=frame)
+bpy.ops.wm.save_as_mainfile(filepath=os.path.abspath("s.blend"), relative_remap=False)
+"""
+
+GATE = """
+if sys.argv[-1] != "1":
+    os.system("until [ -e {} ]; do sleep 0.1; done")
+"""
+
+
+def run(directory: Path, *words: str) -> str:
+    environment = os.environ | {"PWD": str(directory)}  # Blender looks for its files there
+    return subprocess.check_output(words, cwd=directory, env=environment, text=True)
+
+
+def pixels(directory: Path, name: str) -> list[str]:
+    """Return a digest of each frame. The files themselves differ, because they contain the time of the rendering."""
+    lines = run(directory, "ffmpeg", "-v", "error", "-i", name, "-f", "framemd5", "-").splitlines()
+    return [line.split()[-1] for line in lines if not line.startswith("#")]
+
+
+@pytest.mark.timeout(600)
+def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp_path: Path) -> None:
+    run(tmp_path, "blender", "-b", "--python-exit-code", "1", "--python-expr", MAKE_SCENE)
+    run(tmp_path, "blender", "-b", "s.blend", "-o", "//alone/f_####", "-a")
+    expected = pixels(tmp_path, "alone/f_%04d.png")
+    assert len(set(expected)) == FRAMES
+
+    page = list(steps(ROOT / "docs" / "rendering.md"))
+    [script] = [step for step in page if isinstance(step, File)]
+    render, film = (step for step in page[page.index(script) :] if isinstance(step, Command))
+    three = cluster(3, "--slots", "1", name="default")
+
+    def render_up_to(last: int) -> None:
+        follow([replace(render, line=render.line.replace("250", str(last)))], three.home, tmp_path)
+
+    def all_nodes_wait() -> bool:
+        states = [task["state"] for task in three.tasks()]
+        return (states.count("succeeded"), states.count("running")) == (1, 3)
+
+    # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
+    (tmp_path / script.name).write_text(script.content + GATE.format(tmp_path / "killed"))
+    with ThreadPoolExecutor(1) as terminal:
+        rendering = terminal.submit(render_up_to, 4)
+        wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
+        three.run("kill", three.leader())
+        (tmp_path / "killed").touch()
+        rendering.result()
+    assert any(len(task["attempts"]) > 1 for task in three.tasks())
+    assert pixels(tmp_path, "frames/f_%04d.png") == expected[:4]
+
+    (tmp_path / "frames/f_0002.png").unlink()
+    render_up_to(FRAMES)
+    assert len(three.tasks()) == FRAMES
+    assert pixels(tmp_path, "frames/f_%04d.png") == expected
+    follow([film], three.home, tmp_path)
+    assert len(pixels(tmp_path, "film.mp4")) == FRAMES
+
+    (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
+    render_up_to(1)
+    [failed] = three.tasks("--state", "failed")
+    assert "grid.png" in failed["reason"]
+
+    (ROOT / "build").mkdir(exist_ok=True)
+    sheet = ("-vf", f"tile={FRAMES}x1", "-pix_fmt", "rgb24", str(ROOT / "build" / "blender.png"))
+    run(tmp_path, "ffmpeg", "-v", "error", "-y", "-i", "frames/f_%04d.png", *sheet)

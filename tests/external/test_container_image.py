@@ -1,0 +1,35 @@
+"""The image of ``contrib/Dockerfile``. Only ``scripts/nightly`` runs this file, and builds the image first."""
+
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftd import __version__
+from tests.e2e.conftest import ROOT
+
+pytestmark = pytest.mark.check("image")
+
+
+@pytest.fixture
+def buildah(tmp_path: Path) -> Iterator[Callable[..., str]]:
+    """Runs buildah with a store of its own, and returns what it has printed."""
+    store = tmp_path / "store"
+
+    def run(*words: str) -> str:
+        own = ("--storage-driver=vfs", f"--root={store}/root", f"--runroot={store}/run")
+        return subprocess.check_output(["buildah", *own, *words], text=True, cwd=ROOT).strip()
+
+    yield run
+    shutil.rmtree(store)  # the unpacked image is large
+
+
+@pytest.mark.timeout(1800)
+def test_the_image_runs_a_task_as_a_user_other_than_root(buildah: Callable[..., str]) -> None:
+    inside = ("run", "--isolation=chroot", buildah("from", "docker-archive:build/image/raft.tar"), "--")
+    assert buildah(*inside, "uv", "--version").startswith("uv ")
+    assert buildah(*inside, "raftd", "version") == f"raftd {__version__}"
+    script = "trap 'raftctl cluster down --purge >&2' EXIT; raftctl cluster up -n 1 >&2; raftctl run id -u"
+    assert buildah(*inside, "sh", "-ec", script) == "10001"

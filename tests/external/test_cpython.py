@@ -1,0 +1,163 @@
+"""CPython's own tests of executors and futures, run with `RaftExecutor` on a real cluster.
+
+They are in the package ``test.test_concurrent_futures`` of the standard library. Some distributions put this package
+into an extra package, which a developer may not have installed. So only ``scripts/nightly`` runs this file, and not
+``scripts/test``. Cases that do not apply are listed below with the reason. All others must pass, including those that
+later versions of Python add.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import logging
+import sys
+import threading
+import unittest
+import weakref
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from raftctl import Future, RaftExecutor
+from tests.e2e.conftest import ProcessCluster, new_home
+from tests.support import wait_until
+
+pytestmark = pytest.mark.check("cpython")
+
+PACKAGE = "test.test_concurrent_futures"
+
+NOT_APPLICABLE = {
+    "test_interpreter_shutdown": "its program looks for a task's output in its own output, but a cluster stores it "
+    "with the task; tests/raftctl/client/test_executor.py tests the same with results",
+    "test_submit_after_interpreter_shutdown": "as test_interpreter_shutdown",
+    "test_cancel_futures": "expects that one of 50 calls has started when shutdown follows at once; a slot of the "
+    "cluster starts it later, so all may be cancelled; tests/raftctl/client/test_executor.py waits for the first",
+    "test_hang_gh83386": "as test_interpreter_shutdown, with shutdown(wait=False)",
+}
+
+
+@cache
+def cpython(module: str) -> ModuleType:
+    """Import a module of CPython's tests: since 3.12 they are a package, before that a single module."""
+    try:
+        return importlib.import_module(f"{PACKAGE}.{module}")
+    except ModuleNotFoundError as missing:
+        if missing.name != f"{PACKAGE}.{module}":
+            raise
+        return importlib.import_module(PACKAGE)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _on_a_cluster() -> Iterator[None]:
+    with new_home() as home, pytest.MonkeyPatch.context() as patch:
+        made = ProcessCluster("cpython", home)
+        made.run("cluster", "up", "-n", "3", "--slots", "2")
+        patch.setenv("XDG_STATE_HOME", str(home))
+        patch.setenv("RAFTCTL_CLUSTER", made.name)
+        yield
+
+
+class ForgetsEndedThreads:
+    """Removes ended threads from the set that CPython's tests compare before and after each test.
+
+    gRPC keeps a reference to the object of its last thread, although that thread has ended. The tests would wait 10 s
+    or more for its deletion, and call the garbage collector again and again.
+    """
+
+    def tearDown(self) -> None:
+        dangling = vars(threading)["_dangling"]
+        for thread in [one for one in dangling if not one.is_alive()]:
+            dangling.discard(thread)
+        super().tearDown()  # type: ignore[misc]  # of unittest.TestCase
+
+
+def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
+    """Return a class that runs the tests in these mixins of CPython with `RaftExecutor`, if they apply to it."""
+    util = cpython("util")
+    left_out = {case: None for case in NOT_APPLICABLE if any(hasattr(mixin, case) for mixin in mixins)}
+    members = {"executor_type": RaftExecutor, "__module__": __name__, **left_out, **members}
+    return type(name, (*mixins, util.ExecutorMixin, ForgetsEndedThreads, util.BaseTestCase), members)
+
+
+def _results_are_freed(self: Any) -> None:
+    """Do what CPython's test does, but wait: the thread that has delivered a result may still refer to it."""
+    for result in self.executor.map(cpython("executor").make_dummy_object, range(10)):
+        reference = weakref.ref(result)
+        del result
+        wait_until(partial(_is_freed, reference), 30, "map does not keep a result that it has yielded")
+
+
+def _is_freed(reference: weakref.ref[Any]) -> bool:
+    gc.collect()
+    return reference() is None
+
+
+class UsesRaftFutures(unittest.TestCase):
+    """Substitutes this project's futures in CPython's future tests."""
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        super().setUpClass()
+        module = cpython("test_future")
+        patch = pytest.MonkeyPatch()
+        cls.addClassCleanup(patch.undo)
+        made = {name: converted(getattr(module, name)) for name in vars(module) if name.endswith("_FUTURE")}
+        for name, future in made.items():
+            patch.setattr(module, name, future)
+        patch.setattr(module, "Future", Future)
+        patch.setattr(module, "create_future", create_future)
+
+    def setUp(self) -> None:
+        super().setUp()
+        # Some cases check what logging writes to stderr. It writes there only if there are no log handlers.
+        patch = pytest.MonkeyPatch()
+        self.addCleanup(patch.undo)
+        patch.setattr(logging.getLogger(), "handlers", [])
+
+
+def create_future(
+    state: str = "PENDING", exception: BaseException | None = None, result: Any = None
+) -> Future[Any]:
+    """Return a future in the given state."""
+    future: Future[Any] = Future()
+    future._state, future._exception, future._result = state, exception, result
+    return future
+
+
+def converted(future: Any) -> Future[Any]:
+    """Convert a future of the standard library into one of this project, in the same state."""
+    return create_future(future._state, future._exception, future._result)
+
+
+# Factories, so that collecting this file does not import CPython's tests.
+SUITES: dict[str, Callable[[str], type[unittest.TestCase]]] = {
+    "executor": lambda name: cases(
+        name,
+        cpython("executor").ExecutorTest,
+        test_free_reference=_results_are_freed,
+        test_map_chunksize=cpython("test_process_pool").ProcessPoolExecutorTest.test_map_chunksize,
+    ),
+    "shutdown": lambda name: cases(name, cpython("test_shutdown").ExecutorShutdownTest),
+    "wait": lambda name: cases(name, cpython("test_wait").WaitTests),
+    "as_completed": lambda name: cases(name, cpython("test_as_completed").AsCompletedTests),
+    # FailingInitializerMixin reads the pool's private state and log; see tests/e2e/test_process_pool_parity.py instead.
+    "initializer": lambda name: cases(name, cpython("test_init").InitializerMixin),
+    "future": lambda name: type(name, (UsesRaftFutures, cpython("test_future").FutureTests), {}),
+}
+
+
+@pytest.mark.parametrize("name", SUITES)
+def test_cpython_suite_passes(name: str) -> None:
+    suite = unittest.defaultTestLoader.loadTestsFromTestCase(SUITES[name](name))
+    result = unittest.TextTestRunner(sys.stdout, verbosity=2).run(suite)
+    assert result.testsRun > len(result.skipped)
+    assert result.wasSuccessful()
+
+
+def test_every_excluded_test_exists() -> None:
+    shutdown = cpython("test_shutdown").ExecutorShutdownTest
+    assert [case for case in NOT_APPLICABLE if not hasattr(shutdown, case)] == []

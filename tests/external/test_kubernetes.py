@@ -1,0 +1,288 @@
+"""The commands of ``contrib/chart/README.md`` and ``raftctl pool kubernetes``, on a real Kubernetes.
+
+Only ``scripts/nightly`` runs this file, because it needs the programs of Kubernetes.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.conftest import ROOT
+from tests.external.kubelet import (
+    DEADLINE_S,
+    GATEWAY,
+    IMAGE,
+    add_volume,
+    control_plane,
+    kubernetes,
+    until_succeeds,
+)
+from tests.support import wait_until
+from tests.support.hosts import Host, Program
+
+pytestmark = [pytest.mark.check("kubernetes"), pytest.mark.hosts, pytest.mark.timeout(1200)]
+
+PAGE = (ROOT / "contrib" / "chart" / "README.md").read_text()
+INSTALL, ADD_WORKERS, FROM_A_LAPTOP, REPLACE, NEW_WORKER_FILE = (
+    [line.removeprefix("$ ").replace("IMAGE", IMAGE) for line in block.splitlines()]
+    for block in re.findall(r"^```console\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+)
+SMALL = " ".join(re.findall(r"^--set .*", PAGE, re.MULTILINE))
+MEMBERS = {"raft-0", "raft-1", "raft-2"}
+RAFTCTL = "raftctl --join-file tests.join --timeout 200s"
+
+# A dictionary outside of the pods. Tasks keep their checkpoints in it, and tell the test how far they are.
+STORE_SERVER = """
+from xmlrpc.server import SimpleXMLRPCServer
+server = SimpleXMLRPCServer(("", 8000), logRequests=False, allow_none=True)
+server.register_instance({})
+server.serve_forever()
+"""
+STORE = f"import xmlrpc.client; store = xmlrpc.client.ServerProxy('http://{GATEWAY}:8000')\n"
+COPY = """
+import pathlib, sys
+from time import sleep
+store.update({"started": True})
+while not store.get("go on"):
+    sleep(1)
+pathlib.Path(sys.argv[1] + ".out").write_bytes(pathlib.Path("input").read_bytes() + sys.argv[1].encode())
+"""
+TRAIN = """
+import signal, socket
+from time import sleep
+if checkpoint := store.get("checkpoint"):
+    print("resumed from", checkpoint)
+else:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    store.update({"pod": socket.gethostname()})
+    signal.sigwait([signal.SIGTERM])
+    sleep(12)  # saving takes longer than a task without --grace may take
+    store.update({"checkpoint": socket.gethostname()})
+    raise SystemExit(143)
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_own_kubernetes() -> Iterator[None]:
+    """Keeps kubectl and helm away from a Kubernetes that the developer uses."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("KUBECONFIG", raising=False)
+        yield
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
+    """The chart with its workers. One member starts late, because its volume is missing."""
+    with kubernetes(tmp_path_factory.mktemp("kubernetes")) as hosts:
+        node, laptop = hosts["node"], hosts["laptop"]
+        node.start(f"python -c {shlex.quote(STORE_SERVER)}")
+        add_volume(node, "data-raft-0")
+        add_volume(node, "data-raft-1")
+        for line in INSTALL[:-1]:
+            run(laptop, f"{line} {SMALL}" if line.startswith("helm") else line)
+        until_succeeds(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
+        waiting = get(node, "pod/raft-0")
+        assert not waiting["status"]["containerStatuses"][0]["ready"]
+        probe = waiting["spec"]["containers"][0]["startupProbe"]
+        assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400
+        add_volume(node, "data-raft-2")
+        printed = [run(laptop, line) for line in (INSTALL[-1], *ADD_WORKERS)]
+        assert "raft-workers-" in printed[-1]
+        copy_join_file(node)
+        yield hosts
+
+
+@pytest.fixture
+def node(installed: dict[str, Host]) -> Host:
+    """The machine of the kubelet, when the cluster is healthy."""
+    until_healthy(installed["node"])
+    return installed["node"]
+
+
+def run(host: Host, line: str) -> str:
+    return host.run(line, timeout_s=DEADLINE_S)
+
+
+def finish(program: Program) -> str:
+    assert program.process.wait(DEADLINE_S) == 0, program.text()
+    return program.text()
+
+
+def get(node: Host, what: str) -> Any:
+    return json.loads(run(node, f"kubectl get {what} -o json"))
+
+
+def ask(node: Host, words: str) -> Any:
+    return json.loads(run(node, f"{RAFTCTL} {words} -o json 2>>notes"))
+
+
+def with_store(code: str) -> str:
+    """Return a command that runs this Python code with the variable ``store``."""
+    return shlex.join(["python", "-c", STORE + code])
+
+
+def copy_join_file(node: Host) -> None:
+    run(node, "umask 077; kubectl exec raft-0 -- cat /mnt/data/member.join >tests.join")
+
+
+def nodes(node: Host) -> dict[str, dict[str, Any]]:
+    return {row["id"]: row for row in ask(node, "node list")}
+
+
+def until_healthy(node: Host) -> None:
+    until_succeeds(node, f"kubectl wait --for condition=Ready pod {' '.join(MEMBERS)}")
+    run(node, f"{RAFTCTL} cluster wait --for healthy")
+
+
+def scale_workers(node: Host, count: int) -> None:
+    run(node, f"helm upgrade raft contrib/chart --reuse-values --set workers.replicas={count}")
+
+    def is_done() -> bool:
+        pods = {
+            pod["metadata"]["name"] for pod in get(node, "pods -l app.kubernetes.io/instance=raft")["items"]
+        }
+        return len(pods) == len(MEMBERS) + count and nodes(node).keys() == pods
+
+    wait_until(is_done, DEADLINE_S, f"the cluster has {count} workers")
+
+
+@contextmanager
+def tasks_with_files(node: Host) -> Iterator[None]:
+    """Keep some tasks running and others waiting during the block. Then check the files of all of them."""
+    scale_workers(node, 2)
+    data = bytes(range(256)) * 8192
+    (node.home / "input").write_bytes(data)
+    (node.home / "task.py").write_text(STORE + COPY)
+    run(node, "rm -rf results; " + with_store("store.clear()"))
+    client = node.start(
+        "raftctl --join-file tests.join run --array 1-12 --in input --in task.py --out '*.out' --into results"
+        " python task.py {}"
+    )
+    until_succeeds(node, with_store("assert store.get('started')"))
+    yield
+    run(node, with_store("store.update({'go on': True})"))
+    finish(client)
+    files = {path.stem: path.read_bytes() for path in (node.home / "results").rglob("*.out")}
+    assert sorted(map(int, files)) == list(range(1, 13))
+    assert not [name for name, contents in files.items() if contents != data + name.encode()]
+
+
+def test_the_api_server_accepts_the_chart(tmp_path: Path) -> None:
+    with control_plane(tmp_path) as hosts:
+        for line in INSTALL[:-1]:
+            run(hosts["laptop"], line)
+        # The rules of pod security are checked only when the controllers create the pods.
+        wait_until(lambda: len(get(hosts["laptop"], "pods")["items"]) == 5, DEADLINE_S, "all pods exist")
+
+
+def test_tasks_run_on_workers_and_not_as_root(node: Host) -> None:
+    scale_workers(node, 2)
+    assert "10001" in run(node, f"{RAFTCTL} run id -u").splitlines()
+    assert {name for name, row in nodes(node).items() if not row["slots"]} == MEMBERS
+
+
+def test_a_laptop_works_through_a_forwarded_port_of_a_follower(
+    node: Host, installed: dict[str, Host]
+) -> None:
+    scale_workers(node, 2)
+    if ask(node, "status")["leader"] == "raft-0":
+        run(node, f"{RAFTCTL} raft transfer-leader raft-1")
+    laptop = installed["laptop"]
+    *invite, forward, choose, use = FROM_A_LAPTOP
+    for line in invite:
+        run(laptop, line)
+    forwarding = laptop.start(forward.removesuffix("&"))
+    wait_until(lambda: "Forwarding from" in forwarding.text(), DEADLINE_S, "the port is open")
+    assert "raft-workers-" in run(laptop, f"{choose}; {use}")
+    run(laptop, f"{choose}; seq 300000 >a; raftctl run --in a --out b cp a b && cmp a b")
+    run(laptop, "mkdir project; touch project/requirements.txt; echo 'print(6 * 7)' >project/main.py")
+    assert "42" in run(laptop, f"{choose}; raftctl run --project project python main.py").splitlines()
+    forwarding.stop()
+
+
+def test_tasks_with_files_succeed_while_the_pod_of_the_leader_is_deleted(node: Host) -> None:
+    with tasks_with_files(node):
+        leader = ask(node, "status")["leader"]
+        store, address = nodes(node)[leader]["store_id"], get(node, f"pod/{leader}")["status"]["podIP"]
+        run(node, f"kubectl delete pod {leader}")
+    until_healthy(node)
+    assert nodes(node)[leader]["store_id"] == store
+    assert get(node, f"pod/{leader}")["status"]["podIP"] != address
+
+
+def test_tasks_with_files_succeed_during_a_rolling_restart(node: Host) -> None:
+    with tasks_with_files(node):
+        for pods in ("statefulset/raft", "deployment/raft-workers"):
+            run(node, f"kubectl rollout restart {pods} && kubectl rollout status {pods}")
+
+
+def test_an_evicted_task_writes_a_checkpoint_and_goes_on_in_another_pod(node: Host) -> None:
+    scale_workers(node, 2)
+    (node.home / "train.py").write_text(STORE + TRAIN)
+    client = node.start("raftctl --join-file tests.join run --grace 2m --in train.py python train.py")
+    until_succeeds(node, with_store("assert store.get('pod')"))
+    pod = run(node, with_store("print(store.get('pod'))")).strip()
+    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    run(node, f"kubectl create --raw /api/v1/namespaces/default/pods/{pod}/eviction -f - <<<'{eviction}'")
+    assert f"resumed from {pod}" in finish(client)
+
+
+def test_the_liveness_probe_notices_a_node_that_hangs(node: Host) -> None:
+    uid = get(node, "pod/raft-1")["metadata"]["uid"]
+    run(node, "kubectl exec raft-1 -- sh -c 'kill -STOP -1'")
+    try:
+        until_succeeds(
+            node,
+            f"kubectl get events --field-selector involvedObject.uid={uid} | grep 'Liveness probe failed'",
+        )
+    finally:
+        until_succeeds(node, "kubectl exec raft-1 -- sh -c 'kill -CONT -1'")
+
+
+def test_a_pool_starts_workers_for_tasks_and_they_end_when_idle(node: Host) -> None:
+    scale_workers(node, 0)
+    pool = node.start(
+        f"exec {RAFTCTL} pool kubernetes pods --max 2 --image {IMAGE} --idle-timeout 3s --interval 2s"
+    )
+    run(node, f"{RAFTCTL} submit --wait --array 1-6 sleep 1")
+    assert get(node, "jobs")["items"], pool.text()
+    wait_until(
+        lambda: all(job["status"].get("succeeded") for job in get(node, "jobs")["items"]),
+        DEADLINE_S,
+        "the jobs have ended",
+    )
+    wait_until(lambda: nodes(node).keys() == MEMBERS, DEADLINE_S, "their workers have left")
+    assert pool.process.poll() is None, pool.text()
+    pool.stop()
+
+
+def test_a_member_with_an_empty_volume_is_refused_until_it_is_replaced(node: Host) -> None:
+    before = nodes(node)["raft-2"]["store_id"]
+    run(node, "mv data-raft-2 lost && mkdir data-raft-2 && kubectl delete pod raft-2")
+    until_succeeds(node, "kubectl logs raft-2 | grep 'node replace'")
+    replacing = node.start(REPLACE[0])
+    wait_until(lambda: re.search("raft-2.join|error", replacing.text()), DEADLINE_S, "the command answers")
+    assert "raft-2.join" in replacing.text()
+    for line in REPLACE[1:]:
+        run(node, line)
+    finish(replacing)
+    until_healthy(node)
+    assert nodes(node)["raft-2"]["store_id"] != before
+
+
+def test_members_and_new_workers_start_after_the_key_was_renewed(node: Host) -> None:
+    scale_workers(node, 0)
+    run(node, "kubectl exec raft-0 -- raftctl cluster renew-key")
+    copy_join_file(node)
+    run(node, "kubectl delete pod raft-1")
+    until_healthy(node)
+    for line in NEW_WORKER_FILE:
+        run(node, line)
+    scale_workers(node, 1)
+    run(node, f"{RAFTCTL} run true")

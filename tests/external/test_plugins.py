@@ -1,0 +1,244 @@
+"""The plug-ins for Snakemake and Hydra in ``contrib/``, on a real cluster.
+
+Only ``scripts/nightly`` runs this file, in a virtual environment with both plug-ins. Jobs wait until the test creates
+the file ``go``, so the test decides what happens while they run.
+"""
+
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.conftest import ProcessCluster, lend, plain_cluster
+from tests.e2e.test_docs import Command, follow, recipe
+from tests.support import wait_until
+
+pytestmark = pytest.mark.check("plugins")
+
+DEADLINE_S = 60
+SECRET = "a-very-secret-value"
+
+SNAKEFILE = """
+envvars: "PASSWORD"
+
+rule all:
+    input: "sum.txt"
+
+rule part:
+    output: "part-{n}.txt"
+    resources: mem_mb=500, gpu=1, runtime=10
+    threads: 2
+    shell:
+        "echo begun > {output}; touch started-{wildcards.n}; until [ -e go ]; do sleep 0.1; done; "
+        "echo {threads} $CUDA_VISIBLE_DEVICES $PASSWORD >> {output}"
+
+rule total:
+    input: expand("part-{n}.txt", n=(1, 2))
+    output: "sum.txt"
+    shell: "cat {input} > {output}"
+
+rule broken:
+    output: "broken.txt"
+    shell: "echo the input is damaged >&2; exit 3"
+
+rule huge:
+    output: "huge.txt"
+    resources: gpu=9
+    shell: "touch {output}"
+"""
+
+TRAIN = """
+import os, pathlib, subprocess
+import hydra
+from hydra.core.hydra_config import HydraConfig
+
+@hydra.main(version_base=None)
+def train(config):
+    pathlib.Path(f"started-{config.lr}").touch()
+    subprocess.run("until [ -e go ]; do sleep 0.1; done", shell=True)
+    if config.lr < 0:
+        raise ValueError("the rate is negative")
+    gpu = f"{os.environ['RAFTD_NODE']} {os.environ.get('CUDA_VISIBLE_DEVICES')}"
+    pathlib.Path(HydraConfig.get().runtime.output_dir, "gpu").write_text(gpu)
+    if config.lr == 1:
+        raise SystemExit(0)
+
+train()
+"""
+SNAKEMAKE = ("-m", "snakemake", "--executor=raft", "--jobs=9", "--default-resources=mem_mb=0")
+SWEEP = ("train.py", "-m", "hydra/launcher=raft", "hydra.sweep.dir=runs")
+
+
+class Program:
+    """Python with these arguments, in the background."""
+
+    def __init__(self, cluster: ProcessCluster, directory: Path, words: tuple[str, ...]) -> None:
+        self._output = directory / "output"
+        with self._output.open("w") as file:
+            self.process = subprocess.Popen(
+                ["env", "--default-signal=INT", sys.executable, *words],
+                cwd=directory,
+                env={**cluster.environment, "PASSWORD": SECRET, "XDG_CACHE_HOME": str(cluster.home)},
+                stdout=file,
+                stderr=file,
+            )
+
+    def text(self) -> str:
+        return self._output.read_text()
+
+    def end(self, code: int) -> str:
+        """Wait for the end, check the exit code, and return the output."""
+        assert self.process.wait(DEADLINE_S) == code, self.text()
+        return self.text()
+
+
+Start = Callable[..., Program]
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[ProcessCluster]:
+    with plain_cluster(3) as made:
+        made.run("cluster", "restart", "--slots", "2")
+        for node in made.nodes():
+            made.run("node", "label", node, "gpus=0,1", "mem=4G")
+        yield made
+
+
+@pytest.fixture
+def three(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
+    """Three nodes, each with two slots and two GPUs, and without tasks."""
+    shared.run("task", "purge", "--older-than", "0s")
+    yield from lend(request, shared)
+
+
+@pytest.fixture
+def work(tmp_path: Path) -> Path:
+    """The directory of the workflow and the sweep."""
+    (tmp_path / "Snakefile").write_text(SNAKEFILE)
+    (tmp_path / "train.py").write_text(TRAIN)
+    return tmp_path
+
+
+@pytest.fixture
+def start(three: ProcessCluster, work: Path) -> Iterator[Start]:
+    programs: list[Program] = []
+
+    def run(*words: str) -> Program:
+        programs.append(Program(three, work, words))
+        return programs[-1]
+
+    yield run
+    for program in programs:
+        print(program.text())
+        program.process.kill()
+        program.process.wait()
+
+
+def wait_started(work: Path, count: int) -> None:
+    wait_until(lambda: len(list(work.glob("started-*"))) == count, DEADLINE_S, f"{count} jobs have started")
+
+
+def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any]:
+    """Kill a node that leads and runs a task. Let all jobs end, and return that task."""
+    task = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
+    node = task[0]["attempts"][-1]["node"]
+    if cluster.leader() != node:
+        cluster.run("raft", "transfer-leader", node)
+    cluster.run("kill", node)
+    wait_until(lambda: cluster.nodes()[node]["health"] == "lost", DEADLINE_S, f"{node} is lost")
+    (work / "go").touch()
+    return task[0]
+
+
+def logs_named_in(cluster: ProcessCluster, text: str) -> str:
+    """Run the command ``raftctl logs`` that a text suggests, and return its output."""
+    with cluster.start("logs", text.partition("try: raftctl logs ")[2].split()[0]) as command:
+        return "".join(command.communicate())
+
+
+def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
+    three: ProcessCluster, work: Path, start: Start
+) -> None:
+    snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
+    wait_started(work, 2)
+    assert SECRET not in subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
+    hit = kill_leader_with_a_job(three, work)
+    text = snakemake.end(1)
+
+    lines = (work / "sum.txt").read_text().splitlines()
+    assert lines[::2] == ["begun", "begun"]
+    assert set(lines[1::2]) <= {f"2 0 {SECRET}", f"2 1 {SECRET}"}
+    task = three.task(hit["task_id"])
+    assert (task["state"], len(task["attempts"])) == ("succeeded", 2)
+    assert (task["slots"], task["run_timeout_ms"], task["needs"]["milli_gpus"]) == (2, 600_000, 1000)
+    assert task["needs"]["memory_mib"] == 480
+    assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
+    three.run("cluster", "start")  # the killed node may have the only copy of the output
+    assert "the input is damaged" in logs_named_in(three, text)
+
+
+def test_the_recipe_for_snakemake_is_as_documented(
+    three: ProcessCluster, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PASSWORD", SECRET)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
+    (work / "go").touch()
+    follow([Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, work)
+    assert (work / "sum.txt").exists()
+    assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
+
+
+def test_ctrl_c_cancels_a_workflow(three: ProcessCluster, work: Path, start: Start) -> None:
+    snakemake = start(*SNAKEMAKE, "--", "all", "huge")
+    wait_started(work, 2)
+    wait_until(lambda: "No node can run huge" in snakemake.text(), DEADLINE_S, "a warning")
+    snakemake.process.send_signal(signal.SIGINT)
+    snakemake.end(1)
+    three.run("cluster", "wait", "--for", "idle")
+    assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
+
+
+def test_a_sweep_survives_its_leader_and_names_the_job_that_failed(
+    three: ProcessCluster, work: Path, start: Start
+) -> None:
+    sweep = start(*SWEEP, "+lr=1,-1,2,3")
+    wait_started(work, 4)
+    hit = kill_leader_with_a_job(three, work)
+    text = sweep.end(1)
+
+    assert sorted(path.parent.name for path in work.glob("runs/*/gpu")) == ["0", "2", "3"]
+    assert len(three.task(hit["task_id"])["attempts"]) == 2
+    assert [task["name"] for task in three.tasks("--state", "failed")] == ["train#1"]
+    assert "ValueError: the rate is negative" in text
+    three.run("cluster", "start")
+    assert "lr=-1" in logs_named_in(three, text)
+
+
+def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: ProcessCluster, work: Path, start: Start) -> None:
+    sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
+    wait_started(work, 6)
+    (work / "go").touch()
+    sweep.end(0)
+    gpus = sorted(path.read_text() for path in work.glob("runs/*/gpu"))
+    assert gpus == [f"{node} {gpu}" for node in sorted(three.nodes()) for gpu in (0, 1)]
+
+
+def test_ctrl_c_cancels_a_sweep(three: ProcessCluster, work: Path, start: Start) -> None:
+    sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
+    wait_started(work, 1)
+    sweep.process.send_signal(signal.SIGINT)
+    sweep.end(-signal.SIGINT)
+    three.run("cluster", "wait", "--for", "idle")
+    assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
+
+
+@pytest.mark.parametrize(
+    "option", ["hydra.launcher.mem=8", "hydra.launcher.gpus=1.5", "+hydra.launcher.gpu=1"]
+)
+def test_a_wrong_option_of_a_sweep_submits_nothing(three: ProcessCluster, start: Start, option: str) -> None:
+    assert "Traceback" not in start(*SWEEP, "+lr=1", option).end(1)
+    assert three.tasks() == []

@@ -1,0 +1,167 @@
+"""The alerts of ``docs/monitoring.md`` in a real Prometheus, while a leader is killed and a disk is full.
+
+Only ``scripts/nightly`` runs this file, because it needs root and Debian's package ``prometheus``.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+
+from tests.e2e.conftest import ClusterFactory, ProcessCluster
+from tests.support import free_port, wait_until
+from tests.support.monitoring import ALERTS, PAGE, dashboard_queries, metrics_urls, read_url
+
+pytestmark = pytest.mark.check("prometheus")
+
+SMALL = "segment_bytes = 65536\n"
+"""With small log files, a node needs space for the next one soon."""
+
+FULL = "n2"
+
+
+@contextmanager
+def small_disk(path: Path) -> Iterator[None]:
+    """Mount a disk of 8 MB on a directory until the block ends."""
+    path.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
+class Prometheus:
+    """A Prometheus that was set up as the page says, but that reads the metrics every second.
+
+    Args:
+        directory: for its files.
+        targets: the addresses of the nodes.
+    """
+
+    def __init__(self, directory: Path, targets: list[str]) -> None:
+        page = PAGE.read_text()
+        (config,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+        config = re.sub(r"targets: .*", f"targets: {json.dumps(targets)}", config).replace("15s", "1s")
+        (directory / "prometheus.yml").write_text(config)
+        (directory / "alerts.yml").write_text(ALERTS.read_text())
+        (without_waiting,) = re.findall(r"^sed .*", page, re.MULTILINE)
+        for command in (
+            "promtool check rules alerts.yml",
+            without_waiting,
+            "promtool check config prometheus.yml",
+        ):
+            subprocess.run(["sh", "-c", command], check=True, cwd=directory)
+        self.address = f"127.0.0.1:{free_port()}"
+        with (directory / "prometheus.log").open("w") as log:
+            self.process = subprocess.Popen(
+                ["prometheus", "--config.file=prometheus.yml", f"--web.listen-address={self.address}"],
+                cwd=directory,
+                stderr=log,
+            )
+
+    def ask(self, path: str, **query: str) -> Any:
+        """Return the answer to a call of Prometheus' HTTP API."""
+        answer = json.loads(read_url(f"http://{self.address}/api/v1/{path}?{urlencode(query)}"))
+        assert answer["status"] == "success", answer
+        return answer["data"]
+
+    def firing(self) -> set[tuple[str, str]]:
+        """Return the alerts that fire, each with the address of its node."""
+        alerts = self.ask("alerts")["alerts"]
+        return {
+            (alert["labels"]["alertname"], alert["labels"].get("instance", ""))
+            for alert in alerts
+            if alert["state"] == "firing"
+        }
+
+    def is_ready(self) -> bool:
+        """Return whether it has read the metrics of all nodes."""
+        assert self.process.poll() is None, "Prometheus has ended: its log says why"
+        try:
+            return all(target["health"] == "up" for target in self.ask("targets")["activeTargets"])
+        except OSError:
+            return False
+
+
+@contextmanager
+def watching(cluster: ProcessCluster, directory: Path) -> Iterator[Prometheus]:
+    """Run a Prometheus for this cluster."""
+    addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
+    prometheus = Prometheus(directory, addresses)
+    try:
+        wait_until(prometheus.is_ready, 60, "Prometheus has read the metrics of all nodes")
+        yield prometheus
+    finally:
+        prometheus.process.terminate()
+        prometheus.process.wait(30)
+
+
+def fill(disk: Path) -> Path:
+    """Write a file until the disk is full. Return its path."""
+    path = disk / "filler"
+
+    def write() -> None:
+        with path.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(4096))
+
+    with pytest.raises(OSError, match="No space left"):
+        write()
+    return path
+
+
+@pytest.mark.timeout(600)
+def test_alerts_fire_and_end_when_the_cluster_is_repaired(
+    cluster: ClusterFactory, home: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "small.toml").write_text(SMALL)
+    made = cluster(0)
+    with small_disk(made.directory / FULL / "data"):
+        try:
+            made.run("cluster", "up", "-n", "5", "--metrics", "--config", str(tmp_path / "small.toml"))
+            with watching(made, tmp_path) as prometheus:
+                check_alerts(made, prometheus)
+                check_dashboard(prometheus)
+        finally:
+            made.run("cluster", "down")
+
+
+def check_dashboard(prometheus: Prometheus) -> None:
+    """Check that each query of the dashboard finds something."""
+    for query in dashboard_queries():
+        found = prometheus.ask(
+            "query", query=query.replace("$job", "raftd").replace("$__rate_interval", "1m")
+        )
+        # Local clusters have no certificates.
+        assert found["result"] or "certificate" in query, f"no data for {query}"
+
+
+def check_alerts(made: ProcessCluster, prometheus: Prometheus) -> None:
+    """Fill a disk and kill the leader. Both alerts must fire, and end after the repair."""
+    addresses = {name: url.split("/")[2] for name, url in metrics_urls(made).items()}
+    disk_full = ("RaftdDiskFull", addresses[FULL])
+
+    def is_full() -> bool:
+        made.run("submit", "noop", "--array", "0-99", code=None)  # the log needs a new file sometimes
+        return disk_full in prometheus.firing()
+
+    assert disk_full not in prometheus.firing()
+    filler = fill(made.directory / FULL / "data")
+    wait_until(is_full, 120, "the alert for the full disk")
+    leader = made.leader()
+    assert leader != FULL, "a leader whose disk is full transfers its leadership"
+    node_down = ("RaftdNodeDown", addresses[leader])
+    os.kill(made.pid(leader), signal.SIGKILL)
+    wait_until(lambda: {disk_full, node_down} <= prometheus.firing(), 60, "both alerts")
+    filler.unlink()
+    made.run("node", "start", leader)
+    wait_until(lambda: not {disk_full, node_down} & prometheus.firing(), 60, "the end of both alerts")

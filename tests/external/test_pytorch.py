@@ -1,0 +1,99 @@
+"""Functions that use PyTorch. Only ``scripts/nightly`` runs this file, because PyTorch is large."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftctl import RaftExecutor
+from tests.e2e.conftest import ProcessCluster
+
+pytestmark = pytest.mark.check("libraries")
+
+
+def train(seed: int) -> tuple[list[int], int]:
+    """Train a small model, with data that two further processes load. Return its shape and the number of threads."""
+    import torch  # type: ignore[import-not-found]  # only scripts/nightly installs it
+
+    torch.manual_seed(seed)
+    model = torch.nn.Linear(10, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    data: Any = torch.utils.data.TensorDataset(torch.randn(64, 10), torch.randn(64, 1))
+    for inputs, wanted in torch.utils.data.DataLoader(data, batch_size=16, num_workers=2):
+        optimizer.zero_grad()
+        ((model(inputs) - wanted) ** 2).mean().backward()
+        optimizer.step()
+    return list(model.weight.shape), torch.get_num_threads()
+
+
+def test_pytorch_trains_in_functions_of_a_program_that_uses_it_too(
+    five: ProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import torch
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(five.home))
+    for _ in range(2):
+        with RaftExecutor(cluster=five.name) as executor:
+            assert list(executor.map(train, range(4))) == [([1, 10], 1)] * 4
+    assert torch.get_num_threads() >= 1
+
+
+SETTINGS = """
+import multiprocessing, torch
+from raftctl import RaftExecutor
+
+torch.set_default_dtype(torch.float64)
+MODEL = torch.nn.Linear(1, 1)
+
+def look(_):
+    return str(torch.ones(1).dtype), MODEL.training
+
+def setup():
+    MODEL.eval()
+
+if __name__ == "__main__":
+    for method in ("spawn", "fork"):
+        with RaftExecutor(1, multiprocessing.get_context(method), setup) as executor:
+            print(*{*executor.map(look, range(8))})
+"""
+
+
+def test_settings_and_changed_models_stay_in_interpreters(five: ProcessCluster, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(SETTINGS)
+    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
+    assert shown == "('torch.float64', False)\n('torch.float32', False)\n"
+
+
+SHARED_MEMORY = """
+import warnings, pytest, torch
+from raftctl import RaftExecutor
+
+MODEL = torch.nn.Linear(1, 1).share_memory()
+TENSOR = torch.zeros(2).share_memory_()
+
+def warns(function, *args, executor=RaftExecutor(1)):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        executor.submit(function, *args).result()
+    return any("shared memory" in str(warning.message) for warning in caught)
+
+private = [TENSOR.clone(), torch.nn.Linear(1, 1), torch.eye(2).to_sparse(), torch.empty(1, device="meta")]
+assert not warns(id, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
+for value in (TENSOR, TENSOR[1:], TENSOR.numpy(), MODEL, MODEL.weight, {"nested": [MODEL]}):
+    assert warns(id, value), value
+assert warns(lambda: MODEL.training)
+with pytest.warns(RuntimeWarning, match="shared memory"), RaftExecutor(1, None, id, (MODEL,)) as executor:
+    executor.submit(int).result()
+"""
+
+
+def test_copying_shared_tensors_causes_a_warning(five: ProcessCluster, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(SHARED_MEMORY)
+    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, tmp_path / "program.py"], env=env, check=True)

@@ -1,0 +1,97 @@
+"""``cluster up --hosts`` with a real ``sshd`` on each of several hosts: ``scripts/nightly ssh``.
+
+tests/raftctl/cluster/test_hosts.py is faster, and has a stand-in for ssh.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import says
+from tests.e2e.test_many_machines import PAGE, typed
+from tests.support.hosts import Host, network
+
+SSHD = "/usr/sbin/sshd"
+DEBIAN_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/games"
+NAMES = ("m1", "m2", "m3", "w1", "w2")
+
+pytestmark = [pytest.mark.check("ssh"), pytest.mark.hosts, pytest.mark.timeout(600)]
+
+
+@contextmanager
+def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., str]]]:
+    """Yield the hosts, and a function that types a line on `desk`. w2 has no raftd, and m2 and m3 share their home."""
+    for key in ("host-key", "user-key"):
+        subprocess.run(["ssh-keygen", "-qN", "", "-t", "ed25519", "-f", directory / key], check=True)
+    (directory / "ssh_config").write_text(
+        f"Host m3\n  HostName 10.77.0.13\nHost *\n  Port 2222\n  IdentityFile {directory}/user-key\n"
+        f"  StrictHostKeyChecking accept-new\n  UserKnownHostsFile {directory}/known-hosts\n"
+    )
+    ssh = directory / "bin" / "ssh"  # ssh ignores $HOME
+    ssh.parent.mkdir()
+    ssh.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
+    ssh.chmod(0o700)
+    with network(*NAMES, "desk", directory=directory) as hosts:
+        for name in NAMES:
+            home = directory / f"home of {'m2' if name == 'm3' else name}"
+            home.mkdir(exist_ok=True)
+            (home / ".bashrc").write_text("printf 'Welcome!'; echo 'Be nice.' >&2\n")
+            if name not in ("m3", "w2"):
+                (home / "raft").symlink_to(sys.prefix)
+            (hosts[name].home / "sshd_config").write_text(
+                f"Port 2222\nHostKey {directory}/host-key\nAuthorizedKeysFile {directory}/user-key.pub\n"
+                f'StrictModes no\nUsePAM no\nPidFile none\nSetEnv "HOME={home}" PATH={DEBIAN_PATH}\n'
+            )
+            server = hosts[name].start(
+                f"mount -t tmpfs run /run && mkdir /run/sshd && exec {SSHD} -De -f ~/sshd_config"
+            )
+            says(server.output, "Server listening")
+        settings = f"export PATH={ssh.parent}:$PATH RAFTCTL_CLUSTER=farm"
+        yield hosts, lambda line, code=0: hosts["desk"].run(f"{settings}; {line}", code=code, timeout_s=180)
+
+
+def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
+    with with_sshd(tmp_path) as (hosts, desk):
+        refused = desk("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", 1)
+        assert re.findall(r"^  (\w+): .*; try: (\S+)", refused, re.MULTILINE) == [
+            ("w2", "--raftd"),
+            ("m3", "ssh-copy-id"),
+            ("m9", "ssh"),
+        ]
+        assert not list(tmp_path.glob("*/.local/state/raftd"))
+
+        (_, up), *more = typed(PAGE, "Over ssh")
+        assert "\n  w2: it has no program raft/bin/raftd" in desk(up, 7)
+        (hosts["desk"].home / "train.py").write_text("print('trained')")
+        assert "--in train.py" in desk("raftctl run python train.py", 2)
+        for _, line in more:
+            desk(line)
+        assert desk("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
+        for name in NAMES[:4]:
+            desk(f"raftctl node label {name} host={name}")
+            assert desk(f"raftctl run --require host={name} hostname") == f"{name}\n"
+
+        (killed,) = json.loads(desk("raftctl kill leader -o json"))["killed"]
+        assert desk("raftctl run --in train.py python train.py") == "trained\n"
+        assert " serving on " in desk(f"raftctl node logs {killed}")
+        (data,) = tmp_path.glob(f"*/.local/state/raftd/farm-*/{killed}/data")
+        shutil.rmtree(data)
+        assert "is missing or empty" in desk(f"raftctl node start {killed}", 1)
+        assert "voters: " in desk(f"raftctl node replace {killed} {killed}")
+        desk("raftctl cluster renew-key && raftctl run true")
+
+        hosts["m1"].unplug()
+        assert "m1 may still run" in desk("raftctl cluster down", 4)
+        assert "unknown" in desk("raftctl cluster list")
+        hosts["m1"].plug_in()
+        assert desk("raftctl cluster down") == "deleted farm\n"
+        for host in hosts.values():
+            assert "python" not in host.run("ps -e -o args=")
+        assert not list(tmp_path.glob("*/.local/state/raftd/*"))

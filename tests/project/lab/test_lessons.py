@@ -1,0 +1,76 @@
+"""The lessons show what their texts say. ``tests/raftd/raft/test_scenarios.py`` checks their effects with all rules on."""
+
+import pytest
+from msgspec import json
+
+from docs.lab.engine import Lab
+from docs.lab.lessons import FOLDER, LESSONS, RULES, Lesson, parse
+from docs.lab.shapes import Frame, View
+from tests.raftd.raft.oracle import PROPERTIES
+
+
+def end_of(address: str) -> Frame:
+    lab = Lab()
+    view = json.decode(lab.call("open", address), type=View)
+    assert not view.error
+    return json.decode(lab.call("go", str(view.length)), type=View).frame
+
+
+def broken(frame: Frame) -> dict[str, list[int]]:
+    return {each.name: each.nodes for each in frame.properties if each.proof}
+
+
+def test_the_comments_of_a_scenario_are_the_texts_of_its_lesson() -> None:
+    text = (
+        "# T\n\n# Question: a\n# b?\n\n# Answer: c\n\nvoters 1\n\n# d\ntick\n    an effect\nheal\n# e\nstep\n"
+    )
+    assert parse("x", text) == Lesson(
+        "x", "T", "a b?", "c", [], ["voters 1"], ["tick", "heal", "step"], ["d", "d", "e"]
+    )
+
+
+def test_each_file_is_listed() -> None:
+    assert {file.stem for file in FOLDER.glob("*.txt")} == set(LESSONS)
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes"),
+    [
+        ("compare-logs", [1, 2, 3, 4, 5]),
+        ("vote-once", [1, 5]),
+        ("own-term", [1, 2, 3, 5]),
+        ("confirm-reads", [1]),
+    ],
+)
+def test_a_solution_does_harm_only_without_its_rule(name: str, nodes: list[int]) -> None:
+    assert broken(end_of(f"lesson={name}"))[PROPERTIES[RULES[name].breaks]] == nodes
+    safe = end_of(f"lesson={name}&off=")
+    assert not broken(safe)
+    assert not safe.stopped
+
+
+def test_a_student_can_lose_a_committed_entry_of_an_earlier_term_in_free_play() -> None:
+    steps = ",".join(["campaign 1", "step*25", "submit 1", *LESSONS["own-term"].commands[1:]])
+    assert list(broken(end_of(f"off=own-term&steps={steps}"))) == [
+        "Leader Completeness",
+        "State Machine Safety",
+    ]
+
+
+def test_figure_8_loses_a_committed_entry_without_its_rule() -> None:
+    assert "Leader Completeness" in broken(end_of("lesson=figure-8&off=own-term"))
+
+
+def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
+    assert [node.log[1].term for node in end_of("lesson=figure-8").nodes] == [3] * 5
+    last = LESSONS["figure-8"].commands.index("sever 1 3")
+    assert f"at step {last}," in LESSONS["figure-8"].answer
+    frame = end_of(f"lesson=figure-8&from={last}&steps=step,campaign_5,step*11")
+    assert frame.nodes[4].role == "follower"
+    assert [node.log[1].term for node in frame.nodes[:3]] == [2] * 3
+
+
+@pytest.mark.parametrize("name", LESSONS)
+def test_a_lesson_also_plays_with_all_rules_off(name: str) -> None:
+    """Without a rule, nodes send other messages. A message that the lesson names must still exist."""
+    assert end_of(f"lesson={name}&off={','.join(RULES)}").sentence

@@ -1,0 +1,456 @@
+"""Checks of the project's style that ruff, mypy and import-linter do not have.
+
+Each test names a rule and lists every place that breaks it. To allow an exception, change the rule here and give the
+reason.
+"""
+
+import ast
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support import repository_files
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("raftd", "raftctl")
+MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
+MAX_FUNCTION_LINES = 75
+MAX_ARCHITECTURE_LINES = 180
+
+# Written in two parts, so that this file does not contain what it forbids.
+KILL_BY_NAME = re.compile(r"\b(p" + "kill|kill" + r"all)\b")
+MACHINE_PATH = re.compile(r"(?<![\w.~$}-])/(wo" + "rk|ro" + "ot|ho" + "me|Us" + r"ers|tmp/v)/")
+ELSEWHERE = re.compile(r"\.\./shared|shared" + "/design")
+
+# Names that must not be used, each with the name to use instead (docs/glossary.md). A name is an identifier, or
+# a part of one between underscores.
+FORBIDDEN_NAMES = {
+    "checkquorum": "check_quorum",
+    "commit_idx": "commit_index",
+    "commit_offset": "commit_index",
+    "fence_token": "fencing_token",
+    "generation": "epoch, incarnation or term",
+    "last_commit": "commit_index",
+    "matched_index": "match_index",
+    "nonvoter": "learner",
+    "nonvoters": "learners",
+    "non_voter": "learner",
+    "prevote": "pre_vote",
+    "readindex": "read_index",
+    "req_id": "request_id",
+    "storeid": "store_id",
+}
+# Names end with their unit: milliseconds, bytes or counts. Seconds (`_s`) are only for values that a library expects in
+# seconds.
+FORBIDDEN_SUFFIXES = ("_millis", "_msec", "_msecs", "_sec", "_secs", "_seconds", "_kb", "_mb", "_cnt")
+FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"}
+
+
+def contrib_files() -> list[Path]:
+    """Return the files in contrib/, except those that Python and pip leave there."""
+    generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
+    files = repository_files("contrib/**/*")
+    return sorted(path for path in files if not generated.search(name_of(path)))
+
+
+@cache
+def python_files() -> tuple[Path, ...]:
+    """Return all modules except generated ones."""
+    found = repository_files(*(f"{top}/**/*.py" for top in (*PACKAGES, "tests")))
+    found += [path for path in contrib_files() if path.suffix == ".py"]
+    return tuple(
+        sorted(path for path in found if "_pb2" not in path.name and "__pycache__" not in path.parts)
+    )
+
+
+@cache
+def text_files() -> tuple[Path, ...]:
+    """Return all texts except generated ones: code, scripts, protos, documents, settings."""
+    scripts = repository_files("scripts/*", "scripts/lib/*")
+    documents = repository_files("*.md", "docs/**/*.md", "protos/**/*.proto")
+    return (
+        *python_files(),
+        *(path for path in contrib_files() if path.suffix != ".py"),
+        *sorted(scripts),
+        ROOT / ".ci" / "run",
+        *sorted(documents),
+        ROOT / "pyproject.toml",
+    )
+
+
+@cache
+def lines_of(path: Path) -> list[str]:
+    return path.read_text(encoding="utf-8").splitlines()
+
+
+@cache
+def tree_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"), filename=str(path))
+
+
+@cache
+def nodes_of(path: Path) -> tuple[ast.AST, ...]:
+    """Return all nodes of a module's syntax tree."""
+    return tuple(ast.walk(tree_of(path)))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_trees() -> Iterator[None]:
+    """Free the syntax trees after these tests. With them, each later full garbage collection would take a second."""
+    yield
+    nodes_of.cache_clear()
+    tree_of.cache_clear()
+
+
+def count_code_lines(path: Path) -> int:
+    """Return how many lines of a module contain code. Comments, docstrings and blank lines do not count."""
+    docstrings = {
+        line
+        for node in nodes_of(path)
+        if isinstance(node, ast.Expr)
+        and isinstance(node.value, ast.Constant)
+        and isinstance(node.value.value, str)
+        for line in range(node.lineno, (node.end_lineno or node.lineno) + 1)
+    }
+    return sum(
+        number not in docstrings and line.strip()[:1] not in ("", "#")
+        for number, line in enumerate(lines_of(path), 1)
+    )
+
+
+def name_of(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+def is_product(path: Path) -> bool:
+    return path.relative_to(ROOT).parts[0] in PACKAGES
+
+
+def lines_matching(
+    pattern: re.Pattern[str], paths: Iterator[Path] | tuple[Path, ...] | list[Path]
+) -> list[str]:
+    """Return every line that matches, as `file:line: text`."""
+    return [
+        f"{name_of(path)}:{number}: {line.strip()[:100]}"
+        for path in paths
+        for number, line in enumerate(lines_of(path), 1)
+        if pattern.search(line)
+    ]
+
+
+def assert_none(found: list[str], rule: str) -> None:
+    assert not found, f"{rule}:\n  " + "\n  ".join(found)
+
+
+def test_modules_are_short() -> None:
+    counts = {path: count_code_lines(path) for path in python_files() if is_product(path)}
+    long = [f"{name_of(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES]
+    assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
+
+
+@cache
+def product_modules() -> dict[str, Path]:
+    """Return the modules of raftd and raftctl by the names under which they are imported."""
+    return {
+        name_of(path.with_suffix("")).replace("/", ".").removesuffix(".__init__"): path
+        for path in python_files()
+        if is_product(path)
+    }
+
+
+def test_no_files_import_each_other() -> None:
+    """Imports in functions and under ``TYPE_CHECKING`` count, too: they only hide the circle."""
+    modules = product_modules()
+    imported: dict[str, set[str]] = {name: set() for name in modules}
+    for name, path in modules.items():
+        for node in nodes_of(path):
+            if isinstance(node, ast.ImportFrom) and node.module:
+                wanted = (f"{node.module}.{alias.name}" for alias in node.names)
+                imported[name].update(one if one in modules else node.module for one in wanted)
+            elif isinstance(node, ast.Import):
+                imported[name].update(alias.name for alias in node.names)
+    TopologicalSorter(imported).prepare()  # the error names the modules of the circle
+
+
+def test_only_code_counts(tmp_path: Path) -> None:
+    module = tmp_path / "module.py"
+    module.write_text(
+        '"""A module."""\n\n# A comment.\nTEXT = """two\nlines"""  # another one\n"""A docstring."""\n'
+    )
+    assert count_code_lines(module) == 2
+
+
+def test_functions_are_short() -> None:
+    long = [
+        f"{name_of(path)}:{node.lineno} {node.name}: {node.end_lineno - node.lineno + 1} lines"
+        for path in python_files()
+        for node in nodes_of(path)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.end_lineno is not None
+        and node.end_lineno - node.lineno + 1 > MAX_FUNCTION_LINES
+    ]
+    assert_none(long, f"a function has at most {MAX_FUNCTION_LINES} lines")
+
+
+def test_no_module_has_a_general_name() -> None:
+    drawers = [name_of(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
+    assert_none(drawers, "a module is named after its subject")
+
+
+def test_names_are_the_terms_of_the_project() -> None:
+    found = []
+    for path in python_files():
+        for line, name in sorted(set(identifiers(path))):
+            lower = name.lower().strip("_")
+            said = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
+            if said or lower.endswith(FORBIDDEN_SUFFIXES):
+                found.append(
+                    f"{name_of(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
+                )
+    assert_none(found, "one word per concept (docs/glossary.md#names-in-the-code)")
+
+
+def identifiers(path: Path) -> Iterator[tuple[int, str]]:
+    """Return every name that the module defines: functions, classes, arguments, variables and fields."""
+    for node in nodes_of(path):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.lineno, node.name
+        elif isinstance(node, ast.arg):
+            yield node.lineno, node.arg
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.lineno, node.id
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            yield node.lineno, node.attr
+
+
+def test_tests_wait_for_conditions() -> None:
+    sleeping = re.compile(r"\btime\.sleep\(|asyncio\.sleep\((?!0\))")
+    tests = [
+        path
+        for path in python_files()
+        if name_of(path).startswith("tests/") and name_of(path) != "tests/support/__init__.py"
+        if path.parent.name != "budget"  # its time is simulated
+    ]
+    assert_none(lines_matching(sleeping, tests), "a test waits with tests.support.wait_until or eventually")
+
+
+def types_commands(definition: ast.AST) -> bool:
+    """Return whether a test has one of the fixtures that run commands of raftctl in its own process."""
+    return any(
+        isinstance(node, ast.arg) and node.arg in ("shell", "raftctl") for node in ast.walk(definition)
+    )
+
+
+def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
+    """A command starts its own event loop, so a test that types commands cannot be a coroutine itself."""
+    may_start_loops = (
+        "tests/conftest.py",
+        "tests/e2e/",  # types commands
+        "tests/external/",  # types commands
+        "tests/verification/workload/",  # types commands
+        "tests/raftctl/test_hostile_input.py",  # types commands
+        "tests/raftd/backup/test_restore.py",  # forks, and has a fixture that awaits
+    )
+    found = [
+        f"{name_of(path)}:{node.lineno} {definition.name}"
+        for path in python_files()
+        if name_of(path).startswith("tests/") and not name_of(path).startswith(may_start_loops)
+        for definition in tree_of(path).body
+        if isinstance(definition, ast.FunctionDef | ast.ClassDef) and not types_commands(definition)
+        for node in ast.walk(definition)
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.run"
+    ]
+    assert_none(found, "write `async def test_...` instead of calling asyncio.run")
+
+
+def test_processes_are_ended_by_id() -> None:
+    assert_none(
+        lines_matching(KILL_BY_NAME, text_files()), "a process is ended by its pid, never by its name"
+    )
+
+
+def test_no_paths_of_a_single_machine() -> None:
+    assert_none(lines_matching(MACHINE_PATH, text_files()), "the project contains no paths of one machine")
+
+
+def test_no_references_to_files_outside_of_the_project() -> None:
+    assert_none(lines_matching(ELSEWHERE, text_files()), "every document that is referred to exists")
+
+
+def test_no_handler_selects_from_an_exception_group() -> None:
+    """The code must not use ``except*``.
+
+    In Python 3.11.2 (Debian 12), an exception that is raised in an ``except*`` block is wrapped in a group again. So
+    callers that expect the exception itself would not catch it.
+    """
+    found = [
+        f"{name_of(path)}:{node.lineno}"
+        for path in python_files()
+        for node in nodes_of(path)
+        if isinstance(node, ast.TryStar)
+    ]
+    assert_none(found, "no `except*`: raftctl.cli.runner.task_group raises the first failure itself")
+
+
+def test_only_one_module_prints() -> None:
+    """Only ``raftctl.cli.output`` prints, because it replaces control characters. A plain ``print`` does not."""
+    prints = re.compile(r"(?<![\w.])print\(|\btyper\.s?echo\(|\.(stdout|stderr)\.write\(|\bConsole\(")
+    screen = ("raftctl/cli/output.py", "raftctl/views/style.py")
+    commands = [path for path in python_files() if name_of(path).startswith("raftctl/")]
+    found = lines_matching(prints, [path for path in commands if name_of(path) not in screen])
+    assert_none(found, "raftctl prints text with raftctl.cli.output")
+
+
+def test_every_silenced_check_has_a_reason() -> None:
+    bare = re.compile(r"#\s*(type:\s*ignore|noqa|pragma:)(?!\S*\s+#\s*\w)")
+    files = [path for path in python_files() if path.name != "test_tidy.py"]
+    assert_none(lines_matching(bare, files), "a silenced check is followed by `# and why`")
+
+
+def test_all_versions_are_equal() -> None:
+    version = project()["project"]["version"]
+    for package in PACKAGES:
+        assert f'__version__ = "{version}"' in (ROOT / package / "__init__.py").read_text(encoding="utf-8")
+    assert f"## {version.partition('.dev')[0]}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+
+
+def test_each_entry_of_the_changelog_begins_with_a_summary() -> None:
+    for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
+        version, _, summary = entry.partition("\n### ")[0].partition("\n")
+        assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
+
+
+def test_every_task_kind_has_a_function() -> None:
+    for kind, target in project()["project"]["entry-points"]["raftd.tasks"].items():
+        module, _, name = target.partition(":")
+        path = ROOT / (module.replace(".", "/") + ".py")
+        defined = {
+            node.name for node in tree_of(path).body if isinstance(node, ast.FunctionDef | ast.ClassDef)
+        }
+        assert name in defined, f"{kind} -> {target}"
+
+
+@cache
+def project() -> dict[str, Any]:
+    return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+
+
+def scripts() -> list[Path]:
+    found = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
+    return [*sorted(found), ROOT / ".ci" / "run"]
+
+
+@pytest.mark.parametrize("script", scripts(), ids=name_of)
+def test_scripts_are_plain_bash(script: Path) -> None:
+    """macOS ships bash 3.2: no associative arrays, no mapfile, no case conversion, no `|&`, no negative subscripts."""
+    text = script.read_text(encoding="utf-8")
+    if not script.name.endswith(".sh"):
+        assert os.access(script, os.X_OK), "not executable"
+        assert text.startswith("#!/usr/bin/env bash\n")
+    newer = re.compile(
+        r"declare\s+-[a-zA-Z]*[Agn]|local\s+-[An]|\b(mapfile|readarray|coproc)\b|\$\{\w+(\[[@*]\])?(,,?|\^\^?|@\w)"
+        r"|\|&|&>>|\$\{\w+\[-\d|;;&|\bwait\s+-n\b|\bEPOCH(SECONDS|REALTIME)\b"
+    )
+    assert_none(lines_matching(newer, [script]), "needs a bash newer than 3.2")
+    assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
+
+
+def is_there(directory: Path, link: str) -> bool:
+    """Return whether the file of a link exists, and the heading or the anchor after its ``#``."""
+    name, _, anchor = link.partition("#")
+    path = directory / name
+    if not anchor or not path.exists():
+        return path.exists()
+    text = path.read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    anchors = [re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings]  # as on GitHub
+    return anchor in anchors or f'<a id="{anchor}">' in text
+
+
+def test_links_in_documents_exist() -> None:
+    link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
+    dead = [
+        f"{name_of(path)}: {target}"
+        for path in text_files()
+        if path.suffix == ".md"
+        for target in link.findall(path.read_text(encoding="utf-8"))
+        if not is_there(path.parent, path.name + target if target.startswith("#") else target)
+    ]
+    assert_none(dead, "a dead link")
+
+
+def test_each_row_about_security_names_its_tests() -> None:
+    rows = [line for line in lines_of(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
+    named = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
+    assert all(named)
+    assert_none(
+        [name for row in named for name in row if not (ROOT / "tests" / name).exists()], "no such test"
+    )
+
+
+def test_documents_that_the_code_names_exist() -> None:
+    mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
+    dead = [
+        f"{name_of(path)}: {target}"
+        for path in text_files()
+        for target in mention.findall(path.read_text(encoding="utf-8"))
+        if not is_there(ROOT, target)
+    ]
+    assert_none(dead, "a document that is not there")
+
+
+def test_the_overview_of_the_architecture_stays_short() -> None:
+    assert len(lines_of(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
+
+
+def test_every_page_of_decisions_is_in_their_list() -> None:
+    directory = ROOT / "docs" / "internals" / "decisions"
+    listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
+    assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
+
+
+def test_every_directory_of_contrib_is_in_its_list() -> None:
+    listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
+    assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
+
+
+def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
+    """A newcomer finds both commands before anything else that they must install or read."""
+    beginning = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
+    assert "scripts/demo" in beginning
+    assert "scripts/test" in beginning
+    lines = (ROOT / ".ci" / "run").read_text().splitlines()
+    assert "count scripts/test" in lines, "continuous integration must run the command that the README names"
+
+
+def test_every_file_with_tests_is_run() -> None:
+    """pytest finds only files whose names begin with ``test_``. ``scripts/nightly`` must name the others."""
+    nightly = (ROOT / "scripts" / "nightly").read_text()
+    forgotten = [
+        name_of(path)
+        for path in repository_files("tests/**/*.py")
+        if not path.name.startswith("test_")
+        and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
+        and name_of(path) not in nightly
+    ]
+    assert_none(forgotten, "no script runs the tests of this file")
+
+
+def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:
+    def is_accepted(source: str) -> bool:
+        (tmp_path / "rule.py").write_text(source)
+        check = [sys.executable, str(ROOT / "scripts" / "lib" / "check_rules.py"), str(tmp_path)]
+        return subprocess.run(check, capture_output=True, check=False).returncode == 0
+
+    assert not is_accepted("key = id(spec)\n")
+    assert not is_accepted("# A cache.\nkeys = map(id, specs)\n")
+    assert is_accepted("# This only saves time: equal specs give the same result.\nkey = id(spec), task.id\n")

@@ -1,0 +1,122 @@
+"""Every command of ``raftctl`` that the code can suggest is one that ``raftctl`` accepts."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli import hint_validation
+from tests.support import repository_files
+
+ROOT = Path(__file__).parents[3]
+
+NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete", "-f"}
+"""Words after ``raftctl`` in sentences about raftctl, and in the scripts for completion."""
+
+BUILT = {
+    "raftctl/discovery/endpoints.py",
+    "raftctl/commands/node/members.py",
+    "raftctl/discovery/locks.py",
+}
+"""Modules that put command lines together.
+
+The first two have a function ``command``, whose arguments are checked where it is called. The last one writes down what
+was typed.
+"""
+
+
+def texts(node: ast.expr) -> list[str]:
+    """Return what an expression can be. The number 1 stands for parts that are only known when the program runs."""
+    if isinstance(node, ast.Constant) and isinstance(node.value, str):
+        return [node.value]
+    if isinstance(node, ast.FormattedValue):
+        return texts(node.value)
+    if isinstance(node, ast.JoinedStr):
+        return ["".join(parts) for parts in itertools.product(*map(texts, node.values))]
+    if isinstance(node, ast.IfExp):
+        return texts(node.body) + texts(node.orelse)
+    if isinstance(node, ast.Attribute) and node.attr == "__version__":
+        return ["VERSION"]
+    return ["1"]
+
+
+def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Yield the strings of a module that are not docstrings, with their lines."""
+    skipped: set[int] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr):  # a docstring
+            skipped.add(id(node.value))
+        elif isinstance(node, ast.JoinedStr):
+            skipped |= {id(part) for part in ast.walk(node) if part is not node}
+        elif (
+            isinstance(node, ast.Call)
+            and getattr(node.func, "attr", getattr(node.func, "id", "")) == "command"
+        ):
+            for argument in node.args:
+                yield from ((node.lineno, f"raftctl {text}") for text in texts(argument) if " " in text)
+        if isinstance(node, ast.Constant | ast.JoinedStr) and id(node) not in skipped:
+            yield from ((node.lineno, text) for text in texts(node))
+
+
+def suggestions() -> Iterator[tuple[str, list[str]]]:
+    for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
+        name = path.relative_to(ROOT).as_posix()
+        if name.startswith("raftd/pb/") or name in (
+            "raftctl/cli/hint_validation.py",
+            "raftctl/cli/suggestions.py",
+        ):
+            continue
+        for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
+            for words in hint_validation.commands_in(text):
+                is_built = words[0] == "1" and name in BUILT
+                if words[0] not in NOT_SUGGESTED and not is_built:
+                    yield f"{name}:{line}", words
+
+
+def test_every_command_in_a_message_is_valid() -> None:
+    found = list(suggestions())
+    assert len(found) > 150
+    wrong = [
+        f"{where}: raftctl {' '.join(words)}" for where, words in found if not hint_validation.is_valid(words)
+    ]
+    assert not wrong, "\n".join(("write a command as it can be typed, and end it with punctuation:", *wrong))
+
+
+@pytest.mark.parametrize(
+    ("text", "commands"),
+    [
+        ("wait, or raftctl node start n1, then raftctl heal", [["node", "start", "n1"], ["heal"]]),
+        ("to see why (raftctl task info t3): look", [["task", "info", "t3"]]),
+        ("raftctl submit shell -- sh -c 'a; b, c' && raftctl status | head", None),
+        ("the version of raftctl", []),
+        ("/usr/bin/raftctl status", []),
+    ],
+)
+def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | None) -> None:
+    expected = commands or [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]]
+    assert list(hint_validation.commands_in(text)) == (expected if commands is None else commands)
+
+
+@pytest.mark.parametrize(
+    ("line", "valid"),
+    [
+        ("task wait last", True),
+        ("submit sleep 2 --help", True),
+        ("cancel t3", True),
+        ("task", False),
+        ("task wait", False),
+        ("cancel --everything", False),
+        ("cluster up -n five", False),
+        ("submit sleep 2 --priority high", False),
+        ("status --timeout soon", False),
+    ],
+)
+def test_a_command_line_is_parsed_without_running_it(
+    line: str, valid: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert hint_validation.command_line(line.split()) == (f"raftctl {line}" if valid else "")
+    assert capsys.readouterr() == ("", "")

@@ -1,0 +1,171 @@
+"""Printing text with control characters, and printing to full disks and closed pipes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TextIO
+
+import pytest
+from rich.console import Group
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.errors import TaskNotFound, Unauthenticated
+from raftctl.commands.status.terminal import AlternateScreen
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.base.test_text import is_control
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Ran, Shell
+from tests.support import wait_until
+from tests.support.terminal import on_terminal
+
+HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
+
+
+def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "shell", "echo", HOSTILE)
+    shell("submit", "noop", "--name", HOSTILE)
+    shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
+    for words in (
+        ("status",),
+        ("task", "list"),
+        ("task", "list", "--state", "failed"),
+        ("logs", "--failed", "t1"),
+        ("task", "info", "t1"),
+        ("task", "wait", "t1"),
+        ("task", "retry", "t1"),
+        ("task", "explain", "t2"),
+        ("job", "list"),
+        ("job", "info", "j1"),
+        ("events",),
+        ("submit", HOSTILE),
+        ("task", "info", HOSTILE),
+        ("-c", HOSTILE, "status"),
+        (HOSTILE,),
+        ("status", "--" + HOSTILE),
+    ):
+        ran = shell(*words)
+        text = ran.out + ran.err
+        assert text
+        assert not [character for character in text.replace("\n", "") if is_control(character)], words
+    value = shell("task", "info", "t1", "-o", "json").value
+    assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
+    assert shell("-o", "json", "task", "list").value[1]["name"] == HOSTILE
+
+
+def test_an_error_cannot_control_the_terminal(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refused(*_: object, **__: object) -> None:
+        raise TaskNotFound(f"no task {HOSTILE}", f"raftctl task list --state {HOSTILE}")
+
+    monkeypatch.setattr(AsyncClient, "task", refused)
+    for words in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
+        err = shell(*words).err
+        assert r"no task \x1b[2J\x9b31m" in err
+        assert not [character for character in err.replace("\n", "") if is_control(character)]
+
+
+# --- full disks and closed pipes --------------------------------------------------------------------------------------
+
+
+def full_disk() -> TextIO:
+    """Return a stream on a full disk, as stdout in ``> /dev/full``."""
+    return open("/dev/full", "w", encoding="utf-8")
+
+
+def closed_pipe() -> TextIO:
+    """Return a stream whose reader has ended, as stdout in ``| true``."""
+    reader, writer = os.pipe()
+    os.close(reader)
+    return os.fdopen(writer, "w", encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    ("stream", "why"), [(full_disk, "No space left on device"), (closed_pipe, "Broken pipe")]
+)
+@pytest.mark.parametrize(
+    ("words", "done"),
+    [
+        (("submit", "noop"), "submitted t1"),
+        (("submit", "noop", "-q"), "submitted t1"),
+        (("submit", "noop", "-o", "json"), "submitted t1"),
+        (("submit", "noop", "--wait"), "submitted t1"),
+        (("submit", "noop", "--array", "0-1"), "submitted j1: 2 tasks, t1 to t2"),
+        (("submit", "--file", "many.json"), "submitted 2: t1 t2"),
+    ],
+)
+def test_an_id_that_cannot_be_printed_is_in_the_error(
+    shell: Shell,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    words: tuple[str, ...],
+    done: str,
+    stream: Callable[[], TextIO],
+    why: str,
+) -> None:
+    """Without the id, the user would submit the task a second time."""
+    monkeypatch.chdir(tmp_path)
+    Path("many.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
+    with monkeypatch.context() as patched, stream() as out:
+        patched.setattr(sys, "stdout", out)
+        ran = shell(*words)
+    assert ran.code == ExitCode.ERROR
+    assert ran.err.startswith(
+        f"error: {done}, but this message could not be written to standard output: {why}\n"
+    )
+    assert "again" not in ran.err
+
+
+def test_an_error_during_the_wait_names_the_task(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refused(*_: object, **__: object) -> None:
+        raise Unauthenticated("a token is needed")
+
+    monkeypatch.setattr(AsyncClient, "wait", refused)
+    ran = shell("submit", "noop", "--wait")
+    assert (
+        ran.err == "error: t1 was submitted, but then this failed: a token is needed\ntry: raftctl wait t1\n"
+    )
+
+
+@pytest.mark.parametrize("words", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])
+def test_a_full_stdout_is_reported_as_an_error(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+) -> None:
+    shell("submit", "noop")
+    with monkeypatch.context() as patched, full_disk() as out:
+        patched.setattr(sys, "stdout", out)
+        ran = shell(*words)
+    assert (ran.code, ran.err.splitlines()[0]) == (1, "error: standard output: No space left on device")
+    with monkeypatch.context() as patched, closed_pipe() as out:
+        patched.setattr(sys, "stdout", out)
+        assert shell(*words) == Ran(1, "", ""), "the reader has seen enough"
+
+
+def test_a_command_works_with_a_full_stderr(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched, full_disk() as err:
+        patched.setattr(sys, "stderr", err)
+        assert shell("submit", "juggle").code == ExitCode.USAGE
+        assert shell("submit", "noop", "-v").out == "submitted t1\n"
+
+
+def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    for columns in ("abc", "-1", "0", "1e3", "99999999999", " "):
+        monkeypatch.setenv("COLUMNS", columns)
+        monkeypatch.setenv("LINES", columns)
+        for words in (("status",), ("task", "list")):
+            assert shell(*words).code == 0, columns
+
+
+def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
+    with on_terminal(monkeypatch) as terminal, AlternateScreen() as picture:
+        picture.show(Group("leader n1", "3 pending"))
+        wait_until(lambda: "3 pending" in terminal.text(), 10, "the first picture")
+        before = len(terminal.text())
+        picture.show(Group("leader n1", "2 pending"))
+        wait_until(lambda: "2 pending" in terminal.text(), 10, "the second picture")
+        assert "leader" not in terminal.text()[before:]
+    assert terminal.text().count("2 pending") == 1, "the picture is not printed again at the end"

@@ -1,0 +1,145 @@
+"""A backup appears only when it is complete, and another node is asked if one fails."""
+
+from __future__ import annotations
+
+import os
+import resource
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftctl import Client
+from raftctl.client import errors
+from raftctl.discovery.endpoints import Endpoints
+from raftd.backup.archive import check_backup, create_backup, encode_manifest, finish_backup
+from raftd.errors import StorageError
+from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftd.backup.test_archive import ABOUT, WHOLE, content
+from tests.support.backups import backup_with_duplicate_task
+from tests.support.crash_points import in_new_process, kill_before_each_change
+
+
+def is_whole(path: Path) -> bool:
+    """Return whether a file is a complete backup of the cluster."""
+    return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
+
+
+async def make(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
+    async with client_of(cluster) as client:
+        await client.admin.backup(path, force=force)
+
+
+@pytest.mark.cluster(3)
+async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    await make(cluster, tmp_path / "a.backup")
+    assert is_whole(tmp_path / "a.backup")
+    assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
+    assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
+
+
+@pytest.mark.cluster(2)
+async def test_another_node_is_asked_if_one_breaks_off(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
+    await make(cluster, tmp_path / "a.backup")
+    assert is_whole(tmp_path / "a.backup")
+    assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
+    cluster: ThreadedCluster, tmp_path: Path, damaged: bool
+) -> None:
+    if damaged:
+        cluster.nodes["n1"].lie("Backup", data=WHOLE[:-1])
+    else:
+        cluster.refuse("Backup", Failure("unavailable", after_messages=1))
+    (tmp_path / "a.backup").write_bytes(b"earlier")
+    with pytest.raises(StorageError if damaged else errors.Unavailable):
+        await make(cluster, tmp_path / "a.backup", force=True)
+    assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
+    assert (tmp_path / "a.backup").read_bytes() == b"earlier"
+
+
+@pytest.mark.parametrize(
+    "before",
+    [b"", b"my thesis\n" * 100, content(encode_manifest(replace(ABOUT, cluster_id="00000000000000c2")))],
+    ids=["empty", "text", "another cluster"],
+)
+async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
+    cluster: ThreadedCluster, tmp_path: Path, before: bytes
+) -> None:
+    path = tmp_path / "thesis.tex"
+    path.write_bytes(before)
+    with pytest.raises(errors.Rejected, match="exists already"):
+        await make(cluster, path)
+    assert path.read_bytes() == before
+    await make(cluster, path, force=True)
+    assert is_whole(path)
+    path.write_bytes(content(encode_manifest(ABOUT)))
+    await make(cluster, path)
+    assert is_whole(path)
+
+
+async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    for force in (False, True):
+        with pytest.raises((errors.Rejected, OSError)):
+            await make(cluster, tmp_path / "pipe", force=force)
+    assert (tmp_path / "pipe").is_fifo()
+
+
+def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
+    with Client(endpoints) as client:
+        digest = client.blob_put(WHOLE).digest
+        soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
+        for write in (client.admin.backup, partial(client.blob_get_file, digest)):
+            with pytest.raises(OSError, match="File too large") as failure:
+                write(path)
+            assert failure.value.filename == str(path)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))  # scripts/coverage writes a file at the exit
+
+
+@pytest.mark.ci
+def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    in_new_process(
+        write_to_full_disk, cluster.endpoints, tmp_path / "file"
+    )  # the limit would also hit the node
+
+
+def write_with_crashes(path: Path) -> None:
+    def write() -> None:
+        with create_backup(path) as file:
+            for at in range(0, len(WHOLE), 500):
+                file.write(WHOLE[at : at + 500])
+                file.flush()
+            finish_backup(file)
+
+    def is_complete() -> bool:
+        found = path.read_bytes()
+        assert found in (b"earlier", WHOLE)
+        return found == WHOLE
+
+    kill_before_each_change(write, is_complete)
+
+
+@pytest.mark.ci
+def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
+    (tmp_path / "a.backup").write_bytes(b"earlier")
+    in_new_process(write_with_crashes, tmp_path / "a.backup")
+
+
+async def test_corrupt_backup_from_an_old_node_does_not_replace_the_previous_one(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.nodes["n1"].lie("Backup", data=backup_with_duplicate_task())
+    (tmp_path / "a.backup").write_bytes(b"earlier")
+    with pytest.raises(StorageError):
+        await make(cluster, tmp_path / "a.backup", force=True)
+    assert (tmp_path / "a.backup").read_bytes() == b"earlier"

@@ -1,0 +1,299 @@
+"""What a program sends to tasks on other machines: some variables, its own modules, and a shared directory."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+from msgspec import msgpack
+
+from raftctl.client.errors import InvalidRequest
+from raftctl.client.models import Accepted, Submission
+from raftctl.client.program import modules as program_module
+from raftctl.client.program import runtime_env as surroundings_module
+from raftctl.client.program.modules import Program
+from raftctl.client.program.runtime_env import ProgramSurroundings, file_system
+from raftctl.client.sync_client import Client
+from raftd import __version__
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.file_names import PROJECT, SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.tasks.surroundings import Surroundings, own_places
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.functions import Functions
+from tests.raftd.tasks.runtime_env import decoded
+
+DEADLINE_S = 20
+
+
+def add_to(
+    surroundings: ProgramSurroundings, message: pb.Submission, submission: Submission
+) -> Mapping[str, bytes]:
+    """Add the surroundings of one task to its message. Return the blobs to store, or raise the error."""
+    blobs, failed = surroundings.add_to_all({0: message}, [submission])
+    for error in failed.values():
+        raise error
+    return blobs
+
+
+def sent(kind: str = "shell", **fields: Any) -> Surroundings | None:
+    """Return what a task on another machine gets from this process; None if there is nothing to send."""
+    message = pb.Submission()
+    blobs = add_to(ProgramSurroundings(None, ""), message, Submission(kind, **fields))
+    if not blobs:
+        return None
+    blob = blobs[message.files[SURROUNDINGS]]
+    return decoded(message.env[SURROUNDINGS_VARIABLE], blob)
+
+
+def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name in list(os.environ):
+        monkeypatch.delenv(name)
+    assert sent() is None, "there is nothing to send"
+    for name in ("PATH", "LC_TIME", "OMP_NUM_THREADS", "AWS_KEY", "AWS_ID", "SECRET", "RAFTCTL_TOKEN"):
+        monkeypatch.setenv(name, "value")
+    found = sent()
+    assert found is not None
+    assert found.with_node_env
+    assert found.env.keys() == {b"LC_TIME", b"OMP_NUM_THREADS"}
+    found = sent(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
+    assert found is not None
+    assert found.env == {
+        **dict.fromkeys((b"LC_TIME", b"OMP_NUM_THREADS", b"AWS_KEY", b"AWS_ID"), b"value"),
+        b"SECRET": b"other",
+        b"NEW": b"",
+    }
+    for name in ("SECRETS", "RAFTCTL_TOKEN"):
+        with pytest.raises(InvalidRequest, match=f"no environment variable has the name {name}"):
+            sent(inherit_env=[name])
+
+
+def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, options = tmp_path / "state", surroundings_module._options_of(Submission("shell", ("pwd",)))
+    state.mkdir()
+    # A task may submit others from its private directory, which the node deletes when that task has ended.
+    for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
+        directory.mkdir(parents=True)
+        monkeypatch.chdir(directory)
+        surroundings = ProgramSurroundings(state, "c", options)
+        stored = surroundings.sent()
+        found = decoded(stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]])
+        assert found.is_local
+        assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
+        assert found.cwd_required is is_required
+        directory.rmdir()
+        with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
+            surroundings.sent()
+        assert "--cwd private" in raised.value.try_
+    assert ProgramSurroundings(None, "").sent().env, "other machines have other directories anyway"
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
+    tmp_path: Path, is_local: bool
+) -> None:
+    surroundings = ProgramSurroundings(tmp_path if is_local else None, "c")
+    message = pb.Submission()
+    for kind in ("noop", "own"):
+        assert not add_to(surroundings, message, Submission(kind))
+        assert [field.name for field, _ in message.ListFields()] == ["program"]
+    blobs = add_to(surroundings, message, Submission("own", env={"SECRET": "tiger"}))
+    assert message.env["SECRET"] == "", "the record of the task contains only the name"
+    found = decoded(message.env[SURROUNDINGS_VARIABLE], blobs[message.files[SURROUNDINGS]])
+    assert found == Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
+    for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
+        with pytest.raises(InvalidRequest, match="own tasks do not get the directory or the environment"):
+            add_to(surroundings, message, Submission("own", **option))
+
+
+@pytest.mark.parametrize(
+    "env", [{"A": 1}, {1: "A"}, {"": "x"}, {"A=B": "x"}, {"A": "tiger\0"}, {"\udc80": "x"}]
+)
+def test_impossible_variables_are_refused_without_showing_their_value(env: dict[Any, Any]) -> None:
+    with pytest.raises((InvalidRequest, TypeError), match=r"env (cannot be sent|must be)") as raised:
+        sent(env=env)
+    assert "tiger" not in str(raised.value)
+
+
+def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = sent(cwd=str(tmp_path))
+    assert found is not None
+    assert (found.cwd, found.cwd_inode, found.cwd_required) == (str(tmp_path), 0, True)
+    with pytest.raises(InvalidRequest, match="nowhere"):
+        sent(cwd=str(tmp_path / "nowhere"))
+    with pytest.raises(InvalidRequest, match=r"runs in its own directory, not in /"):
+        sent(cwd="/", files={"data": "0" * 64})
+    status = tmp_path.stat()
+    own = file_system(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
+    monkeypatch.chdir(tmp_path)
+    for shared, directory in (((), ""), ((own,), str(tmp_path))):
+        monkeypatch.setattr(surroundings_module, "_NETWORK_FILE_SYSTEMS", shared)
+        monkeypatch.setenv("TZ", "UTC")
+        found = sent()
+        assert found is not None
+        assert (found.cwd, found.cwd_inode, found.cwd_required) == (
+            directory,
+            status.st_ino if directory else 0,
+            False,
+        )
+    mounts = (
+        "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw",
+        "95 22 0:52 /u /shared rw shared:9 master:1 - nfs4 nas:/home rw,vers=4.2",
+    )
+    assert [file_system(mounts, os.makedev(*one)) for one in ((8, 1), (0, 52), (0, 1))] == [
+        "ext4",
+        "nfs4",
+        "",
+    ]
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The directory of a program with some modules. The others in ``sys.path`` contain installed packages."""
+    files = ("helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt", "pack/.secret", "space/inner.py",
+             "data/large.bin", "notes.txt")  # fmt: skip
+    for name in files:
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"# {name}")
+    # Use a new object, because the old one remembers the modules that earlier tests have sent.
+    monkeypatch.setattr("raftctl.client.program.runtime_env.PROGRAM", Program())
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    yield tmp_path
+    for name in list(sys.modules):
+        if name.partition(".")[0] in {"helper", "later", "pack", "space"}:
+            del sys.modules[name]
+
+
+def contents(program: Program) -> dict[str, str]:
+    """Return what the program sends, without the modules from elsewhere that other tests have imported."""
+    program.refresh()
+    files = msgpack.decode(program.modules()[1], type=dict[bytes, bytes])
+    ours = {
+        os.fsencode(Path(place).name)
+        for name, module in list(sys.modules.items())
+        for place in own_places(module)
+        if "." not in name and not Path(place).is_relative_to(sys.path[0])
+    }
+    return {
+        os.fsdecode(name): data.decode() for name, data in files.items() if name.split(b"/")[0] not in ours
+    }
+
+
+def test_a_module_that_is_edited_before_its_import_is_sent_again(directory: Path) -> None:
+    program = Program()
+    contents(program)
+    (directory / "helper.py").write_text("# changed")
+    importlib.import_module("helper")
+    assert contents(program)["helper.py"] == "# changed"
+    assert program.reloads == 1
+    importlib.reload(sys.modules["helper"])
+    program.refresh()
+    assert program.reloads == 1, "the interpreters stay if the code is the same"
+
+
+def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:
+    program = Program()
+    names = {"helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt"}
+    assert contents(program) == {name: f"# {name}" for name in names}
+
+    importlib.import_module("helper")
+    importlib.import_module("space.inner")
+    (directory / "helper.py").write_text("# changed")
+    (directory / "later.py").unlink()
+    names.add("space/inner.py")
+    assert contents(program) == {name: f"# {name}" for name in names}
+
+    version = program.refresh()
+    assert program.refresh() == version
+    importlib.reload(sys.modules["helper"])
+    assert program.refresh() > version
+    assert contents(program)["helper.py"] == "# changed"
+
+
+def test_a_program_can_come_from_the_standard_input(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    main = ModuleType("__main__")
+    main.__file__ = "<stdin>"
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    assert "helper.py" in contents(Program())
+
+
+def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(program_module, "LIMIT_BYTES", 10)
+    surroundings = ProgramSurroundings(None, "")
+    for _ in range(2):
+        with pytest.raises(InvalidRequest, match="the modules of this program") as raised:
+            surroundings.sent()
+        assert "--project ." in raised.value.try_
+    assert SURROUNDINGS in surroundings.with_options(send_modules=False).sent().files
+
+
+def test_calls_share_the_blobs_with_their_surroundings(
+    cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TZ", "UTC")
+    with Functions(cluster), Client(cluster.endpoints) as client:
+        client.gather(client.map(abs, range(20)), timeout_s=DEADLINE_S)
+        [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
+        assert {digest for _, digest in files} == cluster.blobs.keys()
+        assert len(files) == 2
+        assert cluster.asked("BlobPut") == 2
+
+        monkeypatch.setenv("TZ", "CET")
+        future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
+        assert future.result(DEADLINE_S) == 1
+        task = cluster.tasks[future.task_id or ""]
+        assert task.files.keys() == {SURROUNDINGS, PROJECT}, "the functions import the modules of the project"
+        found = cluster.surroundings(task.task_id)
+        assert (found.env[b"TZ"], found.modules) == (b"CET", "")
+
+
+def test_submissions_with_equal_surroundings_share_one_blob(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The environment is encrypted with a new key only if it has changed."""
+    monkeypatch.setenv("TZ", "UTC")
+    program = Submission("shell", ("true",), env={"SECRET": "tiger"})
+    with Client(cluster.endpoints) as client:
+        client.submit_many([program, Submission("noop"), program])
+        client.submit(program)
+        client.submit(Submission("noop", env={"B": "lion"}))
+        assert len(cluster.blobs) == 2
+        monkeypatch.setenv("TZ", "CET")
+        client.submit(program)
+        monkeypatch.setenv("TZ", "UTC")
+        client.submit(program)
+    assert len(cluster.blobs) == 3
+    assert [cluster.surroundings(f"t{n}").env[b"TZ"] for n in (1, 3, 4, 6, 7)] == [
+        b"UTC", b"UTC", b"UTC", b"CET", b"UTC",
+    ]  # fmt: skip
+    assert cluster.surroundings("t5").env == {b"B": b"lion"}
+    for blob in cluster.blobs.values():
+        assert not {b"tiger", b"lion"} & {blob[i : i + 5] for i in range(len(blob))}
+
+
+def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variables(
+    cluster: ThreadedCluster,
+) -> None:
+    submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
+    submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]
+    with Client(cluster.endpoints) as client:
+        replies = client.submit_many(submissions)
+    assert [type(reply) for reply in replies] == [Accepted] * 4 + [InvalidRequest] + [Accepted] * 2
+    assert len(cluster.blobs) == 1
+    seeds = [cluster.surroundings(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
+    assert seeds == [b"1", b"2", b"3", b"2", None]
+    assert [list(cluster.tasks[task_id].env_names) for task_id in ("t1", "t5", "t6")] == [["SEED"], [], []]
+    assert not cluster.spec("t6").env

@@ -1,0 +1,162 @@
+"""Commands and the SDK with the token of an invitation."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client import errors
+from raftctl.client.sync_client import Client
+from raftd.errors import RaftdError
+from raftd.pb.admin_pb2 import BackupRequest
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.rpc import authorization
+from raftd.rpc.authentication.tokens import InvitationToken
+from raftd.scheduler.state.commands import Uninvite
+from raftd.security import join_file
+from raftd.services.member_service import ServingMember
+from raftd.services.revocation import MemberVerifier
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.raftd.services.servers import channel_to
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
+
+
+def become(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
+    """Replace the join file of the shell by that of a new invitation."""
+    token = cluster.invite(name, role).token
+    content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
+    join_file.write(Path(joined), content, replace=True)
+
+
+@pytest.mark.parametrize("role", ["viewer", "submitter"])
+def test_the_commands_that_show_the_cluster_work(
+    cluster: ThreadedCluster, shell: Shell, joined: str, role: str
+) -> None:
+    cluster.start_worker("w1")
+    become(cluster, joined, "anna", role)
+    for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
+        ran = shell(*command.split())
+        assert ran.code == 0, (command, ran.err)
+    assert "role" not in shell("doctor").err
+    refused = shell("node", "cordon", "n1")
+    assert f"needs the role operator, but the caller has the role {role}" in refused.err
+
+
+def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.write("t1", b"hello")
+    with Client(cluster.invite("anna", "viewer")) as client:
+        assert [chunk.data for chunk in client.logs("t1")] == [b"hello"]
+        with pytest.raises(errors.Refused, match="needs the role submitter"):
+            list(client.logs("t1", consume=True))
+
+
+@pytest.mark.parametrize(
+    "command", ["status --watch", "events -f", "raft timeline -f", "logs -f t1", "wait t1"]
+)
+def test_a_command_that_follows_ends_with_its_invitation(
+    cluster: ThreadedCluster, shell: Shell, joined: str, command: str
+) -> None:
+    cluster.submit()
+    cluster.write("t1", b"hello")
+    become(cluster, joined, "anna", "viewer")
+    node = cluster.nodes["n1"]
+
+    def uninvite() -> None:
+        wait_until(lambda: any(node.open[one] for one in ("Watch", "WatchRaft", "Logs")), 20, "a stream")
+        cluster.propose(Uninvite("anna"))
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(uninvite)
+        ran = shell(*command.split())
+    assert ran.code
+    assert "the invitation anna has ended or was withdrawn" in ran.err
+
+
+def test_futures_fail_when_the_invitation_expires(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Client(cluster.invite("anna", "submitter", duration_ms=3_600_000)) as client:
+        future = client.call(abs, -1)
+        wait_until(lambda: future.task_id, 20, "the call is accepted")
+        clock = cluster.nodes["n1"].member.cluster_clock
+        later_ms = clock.now_ms() + 3_600_000
+        monkeypatch.setattr(clock, "now_ms", lambda: later_ms)
+        assert isinstance(future.exception(20), errors.Unauthenticated)
+
+
+@pytest.mark.cluster(2)
+def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, shell: Shell) -> None:
+    endpoints = cluster.invite("anna", "operator")
+    with Client(endpoints) as client:
+        client.admin.invite("ben", "viewer")
+        client.admin.uninvite("ben")
+        client.admin.set_settings({"max_queue": 7})
+
+    async def back_up() -> None:
+        async with channel_to(cluster.nodes["n2"].address, endpoints.token) as channel:
+            await AdminStub(channel).Backup(BackupRequest()).read()
+
+    asyncio.run(back_up())
+    assert [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line] == [
+        "invited ben as viewer; by anna",
+        "uninvited ben; by anna",
+        "settings max_queue=7; by anna",
+        "backup begun on n2; by anna",
+    ]
+
+
+def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
+    cluster: ThreadedCluster, shell: Shell
+) -> None:
+    anna = cluster.invite("anna", "submitter")
+    cluster.submit(owner="anna")
+    token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
+    ran = shell("cluster", "uninvite", "anna")
+    with Client(replace(anna, token=token)) as attempt:
+        with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was withdrawn"):
+            attempt.whoami()
+        assert "task list --owner anna" in ran.err
+        cluster.invite("anna", "viewer")
+        with pytest.raises(errors.Unauthenticated):
+            attempt.whoami()
+        cluster.propose(Uninvite("anna"))
+        cluster.invite("anna", "submitter")
+        assert attempt.whoami().owner == "anna"
+
+
+def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = InvitationToken.parse(cluster.invite("anna", "viewer").token.encode())
+    cluster.propose(Uninvite("anna"))
+    cluster.submit()  # this also writes to the disk that the withdrawal is committed
+    cluster.stop("n1")
+    allowed: list[int] = []
+
+    def callers_of(member: ServingMember) -> MemberVerifier:
+        def call(index: int, _: object) -> None:
+            assert token is not None
+            with suppress(RaftdError):
+                callers.check(callers.authenticate_invitation(token))
+                allowed.append(index)
+
+        callers = MemberVerifier(member)
+        member.applier.on_effects(call)
+        return callers
+
+    monkeypatch.setattr("raftd.app.member_server.MemberVerifier", callers_of)
+    cluster.start_node("n1")
+    cluster.lead("n1")
+    assert not allowed

@@ -1,0 +1,203 @@
+"""``cluster uninvite`` and ``node remove --force``, and what a hostile worker can do afterwards."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import grpc
+import pytest
+from msgspec.structs import replace
+
+from raftctl import Client, Submission
+from raftctl.discovery.endpoints import Endpoints
+from raftd.base.formats import FORMAT
+from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
+from raftd.pb import admin_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc import authorization
+from raftd.scheduler.state.commands import ForgetNode, NodeLost
+from raftd.security.certificates import create_key, derive_store_id, issue, private_key, public_key
+from raftd.security.tls import CertificateSubject, TlsConfig
+from raftd.storage.key_files import read_certificate
+from raftd.transport.channels import LocalNode, RemoteNode
+from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import PeerClient, RpcFailed
+from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.support import wait_until
+from tests.support.certificates import client_encryption, signer_of
+
+TRUSTED = signer_of(CLUSTER_ID).certificate
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
+
+
+def answer(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
+    """Make a call as a worker: ``Join`` if it has a key to renew. Return the error; empty if there is none."""
+    caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
+    request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
+    try:
+        cluster.run(
+            caller.unary(RemoteNode(at, 0, node.address), JOIN if renewed else NODE_INFO, request, 20)
+        )
+    except RpcFailed as failed:
+        return failed.error().message
+    finally:
+        cluster.run(caller.close())
+    return ""
+
+
+def joined_only(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
+    """Return a worker that gets a certificate, and does not register."""
+    got = cluster.run(
+        join_cluster(cluster.nodes["n1"].address, client_encryption(CLUSTER_ID), token, public_key(key))
+    )
+    return LocalNode(
+        CLUSTER_ID, derive_store_id(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
+    )
+
+
+def expire(cluster: ThreadedCluster) -> None:
+    state = cluster.nodes["n1"].member.state
+    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+
+
+def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    assert answer(cluster, worker, worker.tls.identity) == ""
+    assert "only the certificate of its own store" in answer(cluster, worker, create_key())
+
+
+def test_an_expired_invitation_keeps_only_its_registered_workers(
+    cluster: ThreadedCluster, shell: Shell
+) -> None:
+    token = cluster.invite("farm", "worker").token
+    worker, spare = cluster.start_worker("w1", token).serving.local, joined_only(cluster, token, create_key())
+    assert answer(cluster, spare) == ""
+    expire(cluster)
+    assert "its invitation has ended" in answer(cluster, spare)
+    with pytest.raises(Unauthenticated, match="admits no new workers"):
+        joined_only(cluster, token, create_key())
+    joined_only(cluster, token, private_key(worker.tls.identity))
+    assert answer(cluster, worker, worker.tls.identity) == ""
+    assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
+    assert "locked out: w1" in shell("cluster", "uninvite", "farm", "--now").out
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+
+
+def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, shell: Shell) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    assert "end after their running tasks: w1 (1 running)" in shell("cluster", "uninvite", "for-w1").out
+    assert "was withdrawn" in shell("node", "uncordon", "w1").err
+    assert shell("node", "uncordon", "--all").code == 0
+    assert answer(cluster, worker, worker.tls.identity) == ""
+    cluster.write("t1", b"last words")
+    cluster.end("t1")
+    member = cluster.nodes["n1"].member
+    wait_until(lambda: cluster.call(lambda: member.output_replicas._replicas), 30, "the copy of the output")
+    cluster.invite("for-w1", "worker")
+    cluster.propose(NodeLost("w1", 1))
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    assert "was withdrawn" in answer(cluster, worker)
+    assert shell("task", "logs", "t1").out.strip() == "last words"
+
+
+@pytest.mark.cluster(3)
+@pytest.mark.parametrize("words", ["cluster uninvite for-w1 --now", "node remove w1 --force"])
+def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
+    cluster: ThreadedCluster, shell: Shell, words: str
+) -> None:
+    worker = cluster.start_worker("w1").serving.local
+    cluster.submit()
+    cluster.start("t1", on="w1")
+    (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
+    token = attempt.assignment.access_token
+    ran = shell(*words.split())
+    assert ran.code == 0
+    assert "--force" not in words or "cluster uninvite for-w1" in ran.err
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)
+    cluster.lead("n2")
+    for name in ("n1", "n2", "n3"):
+        assert answer(cluster, worker, at=name)
+        assert answer(cluster, worker, worker.tls.identity, at=name)
+    with (
+        Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
+        pytest.raises(Unauthenticated),
+    ):
+        client.submit(Submission("noop"))
+    assert cluster.nodes["n2"].member.members.node("w1") is None, "members do not call it any more"
+    assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
+    cluster.propose(NodeLost("w1", 1))
+    assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
+
+
+@pytest.mark.cluster(3)
+def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
+    key = create_key()
+    owner = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
+    own = key + issue(signer_of(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
+    assert "does not know" in answer(
+        cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", TlsConfig(TRUSTED, own))
+    )
+
+
+def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
+    node = cluster.start_worker("w1")
+    key, store_id = private_key(read_certificate(str(node.config.data_dir))), int(node.store_id, 16)
+    own = key + issue(signer_of(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC))
+    worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
+    assert "names no invitation" in answer(cluster, worker, key)
+
+
+def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: ThreadedCluster) -> None:
+    # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
+    worker = replace(cluster.start_worker("w1").serving.local, name="leader")
+    cluster.lose("w1")
+    cluster.propose(ForgetNode("w1"))
+    hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
+
+    async def attach() -> None:
+        caller, leader = (
+            PeerClient(worker, FaultTable("leader", None)),
+            RemoteNode("n1", 0, cluster.nodes["n1"].address),
+        )
+        async with caller.open(leader) as channel:
+            messages = iter([pb.AttachUp(hello=hello)])
+            await SchedulerStub(channel).Attach(messages, metadata=caller.metadata(leader)).read()
+
+    with pytest.raises(grpc.aio.AioRpcError, match="commands use this word"):
+        cluster.run(attach())
+
+
+def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
+    # It would get the log, and the next signing key.
+    worker = cluster.start_worker("w1")
+    with Client(cluster.endpoints) as client:
+        with pytest.raises(RaftdError, match="is a worker"):
+            client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout_s=1)
+        assert client.admin.members().member("w1") is None
+
+
+@pytest.mark.parametrize("words", ["node remove w1 --force", "cluster uninvite for-w1 --now"])
+def test_the_schedules_from_a_locked_out_worker_are_listed(
+    shell: Shell, cluster: ThreadedCluster, words: str
+) -> None:
+    cluster.start_worker("w1")
+    cluster.submit(2)
+    for task_id, node in (("t1", "n1"), ("t2", "w1")):
+        token = cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as task:
+            task.submit(Submission("noop", cron="0 0 29 2 *"))
+        cluster.end(task_id)
+    assert shell("task", "purge", "t2").code == 0
+    assert "by t2 on w1" in shell("events", "--task", "t4").out
+    ran = shell(*words.split())
+    assert (ran.code, "raftctl cancel t4\n" in ran.err, "t3" in ran.err) == (0, True, False)
+    assert isinstance(cluster.refusal_of("w1"), StoreRemoved)

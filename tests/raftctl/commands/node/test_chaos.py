@@ -1,0 +1,159 @@
+"""``kill``, ``partition``, ``isolate``, ``heal``, and the other commands for the nodes of a local cluster.
+
+Real nodes in this process answer the requests. In their ``pid.json`` are ``sleep`` processes, which get the signals.
+"""
+
+import asyncio
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.cli.dispatch import run
+from raftctl.commands.node.logs import follow_log
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterOptions
+from raftctl.discovery.process import identify
+from raftd.errors import ExitCode
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Ran
+from tests.support import eventually
+
+pytestmark = pytest.mark.cluster(3)
+
+Raftctl = Callable[..., Ran]
+
+
+@pytest.fixture
+def directory(
+    cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[ClusterDirectory]:
+    """Return the files of the local cluster `c`, which commands use."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
+    made = cluster.register("c")
+    with ExitStack() as stack:
+        for name in cluster.nodes:
+            process = stack.enter_context(subprocess.Popen(["sleep", "600"]))
+            stack.callback(process.kill)
+            identity = identify(process.pid)
+            assert identity is not None
+            made.write_process(name, identity)
+        yield made
+
+
+@pytest.fixture
+def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Raftctl:
+    """Return a function that runs a command line."""
+    return lambda *words: Ran(run(words), *capsys.readouterr())
+
+
+def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
+    assert raftctl("node", "pause", "n2,n3").out == "paused n2, n3\n"
+    assert raftctl("node", "resume", "n2", "n3").out == "resumed n2, n3\n"
+    assert raftctl("node", "resume", "n2").out == "n2: not paused\n"
+    assert raftctl("kill", "leader").out == "killed n1\n"
+    assert raftctl("node", "kill", "n1", "n2") == Ran(0, "killed n2\n", "n1: already down\n")
+    assert [row["process"] for row in raftctl("node", "list", "-o", "json").value] == [
+        "down",
+        "down",
+        "running",
+    ]
+
+
+def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
+    cluster.no_leader()
+    assert raftctl("kill", "leader", "n2").code == ExitCode.UNAVAILABLE
+    assert raftctl("kill", "n2").out == "killed n2\n"
+
+
+def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
+    raftctl: Raftctl, cluster: ThreadedCluster
+) -> None:
+    cluster.lead("n2")
+    cluster.nodes["n1"].lie("NodeInfo", role="leader", term=1)
+    assert raftctl("kill", "leader").out == "killed n2\n"
+
+
+@pytest.mark.parametrize(
+    ("do", "undo"), [("node pause", "node resume"), ("kill", "node start"), ("isolate", "heal")]
+)
+def test_undoing_a_fault_of_the_former_leader_needs_its_name(
+    raftctl: Raftctl, cluster: ThreadedCluster, do: str, undo: str
+) -> None:
+    """After the fault, `leader` means the new leader, and there is nothing to undo for that node."""
+    raftctl(*do.split(), "leader")
+    cluster.lead("n2")
+    ran = raftctl(*undo.split(), "leader")
+    assert ran.code == ExitCode.USAGE
+    assert ran.err.startswith("error: the leader is not ")
+    assert ran.err.endswith(f", but n1 is\ntry: raftctl {undo} n1\n")
+
+
+def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
+    assert raftctl("partition", "n1", "n2,n3") == Ran(0, "partitioned: n1 | n2 n3\n", "")
+    ran = raftctl("isolate", "n2", "-o", "json")
+    assert (ran.value["groups"], len(ran.value["cuts"])) == ([["n1"], ["n2"], ["n3"]], 6)
+    assert ran.err.startswith("note: no group has a majority of the 3 members")
+    assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
+    assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
+    assert raftctl("heal").out == "healed; no cuts\n"
+    assert raftctl("heal").out == "no cuts\n"
+    raftctl("kill", "n2")
+    assert raftctl("chaos", "cut", "leader", "n3").out == "cut: n1 -> n3  (silent: n2)\n"
+
+
+def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    """An empty name usually comes from a shell variable that is not set. It must not select all nodes."""
+    raftctl("isolate", "n3")
+    before = directory.read_cuts()
+    for words in (
+        ("heal", ""),
+        ("kill", "n1", ""),
+        ("kill", "n1", "--address", "127.0.0.1:1"),
+        ("node", "logs", "n1,n2"),
+        ("chaos", "cut", "n1,n2", "n3"),
+        ("chaos", "cut", "n1", "leader"),
+        ("partition", "n1,n2", "n2,n3"),
+        ("partition", "n1,n2,n3"),
+    ):
+        assert raftctl(*words).code == ExitCode.USAGE, words
+    assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
+    assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
+    assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
+    assert (directory.read_cuts(), directory.absent()) == (before, {})
+
+
+def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    directory.cuts_file.write_text("[[")
+    assert "raftctl heal" in raftctl("isolate", "n1").err
+    assert raftctl("heal").out == "no cuts\n"
+    assert not directory.cuts_file.exists()
+
+
+def test_cuts_need_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    directory.write(replace(directory.require(), options=ClusterOptions(fault_injection=False)))
+    assert "was started without fault injection" in raftctl("isolate", "n1").err
+    assert raftctl("heal").out == "no cuts\n"
+
+
+def test_logs_are_printed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    directory.log("n1").write_text("one\ntwo\nthree\n")
+    assert raftctl("node", "logs", "n1").out == "one\ntwo\nthree\n"
+    assert raftctl("node", "logs", "leader", "-n", "1").out == "three\n"
+
+
+async def test_a_log_is_followed_across_a_rotation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "raftd.log"
+    path.write_text("one\ntwo\n")
+    following = asyncio.create_task(follow_log(path, len("one\n")))
+    assert await eventually(lambda: capsys.readouterr().out, 30, "the rest of the file") == "two\n"
+    path.rename(tmp_path / "raftd.log.1")
+    path.write_text("three\n")
+    assert await eventually(lambda: capsys.readouterr().out, 30, "the new file") == "three\n"
+    following.cancel()

@@ -1,0 +1,39 @@
+"""``node cordon``, ``uncordon``, ``drain`` and ``label``."""
+
+import pytest
+
+from raftd.errors import ExitCode
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+
+@pytest.mark.cluster(2)
+def test_nodes_are_cordoned_and_uncordoned(shell: Shell) -> None:
+    assert shell("node", "cordon", "leader,n2", "n1").out == "n1 gets no new tasks\nn2 gets no new tasks\n"
+    assert shell("node", "uncordon", "leader").out == "n1 gets new tasks again\n"
+    assert shell("node", "uncordon", "leader").err == (
+        "error: the leader is not cordoned, but n2 is\ntry: raftctl node uncordon n2\n"
+    )
+    assert shell("node", "uncordon", "--all").out == "n2 and new nodes get new tasks now\n"
+    assert shell("node", "uncordon").code == ExitCode.USAGE
+
+
+def test_a_drain_waits_for_the_running_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.start("t1")
+    assert shell("node", "drain", "n1", "--no-wait").out == "n1 is draining: 1 task left\n"
+    assert shell("node", "drain", "n1", "--deadline", "1ms").out == "n1 is drained\n"
+
+
+def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.start("t1")
+    ran = shell("node", "drain", "leader", "--timeout", "1s")
+    assert ran.code == ExitCode.WAIT_TIMED_OUT
+    assert ran.err.endswith("tasks still run on n1, and the drain continues\ntry: raftctl node drain n1\n")
+
+
+def test_labels_are_set_and_removed(shell: Shell) -> None:
+    assert shell("node", "label", "leader", "gpu=yes", "zone=a").out == "n1: gpu=yes zone=a\n"
+    assert shell("node", "label", "n1", "gpu-", "zone-").out == "n1: no labels\n"
+    assert shell("node", "label", "n1", "gpu").code == ExitCode.USAGE

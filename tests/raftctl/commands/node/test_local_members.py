@@ -1,0 +1,102 @@
+"""``node add``, ``replace`` and ``remove`` on a local cluster of real processes: what is left if a step fails."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftctl.cli.dispatch import run
+from raftctl.client import errors
+from raftctl.client.administration import Administration
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd.errors import ExitCode
+from tests.raftctl.harness.shell import Ran
+
+pytestmark = pytest.mark.e2e
+
+Raftctl = Callable[[str], Ran]
+
+
+@pytest.fixture
+def raftctl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[Raftctl]:
+    """Start the cluster `c` with one node, and return a function that runs a command line."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
+
+    def run_line(line: str) -> Ran:
+        return Ran(run(line.split()), *capsys.readouterr())
+
+    assert run_line("cluster up -n 1").code == ExitCode.OK
+    yield run_line
+    run_line("cluster down --purge")
+
+
+@contextmanager
+def failing(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
+    """Let a method of ``client.admin`` raise an error, before or after the cluster has got the request."""
+    real = getattr(Administration, method)
+
+    async def fail(*args: Any, **options: Any) -> None:
+        if has_effect:
+            await real(*args, **options)
+        raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Administration, method, fail)
+        yield
+
+
+def nodes() -> list[str]:
+    """Return the nodes of the cluster's record. Exactly these must have files."""
+    directory = ClusterDirectory("c")
+    names = sorted(directory.require().names)
+    assert sorted(path.name for path in directory.path.iterdir() if path.is_dir()) == names
+    return names
+
+
+@pytest.mark.ci
+def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(raftctl: Raftctl) -> None:
+    with failing("add_member", errors.InvalidChange("no"), has_effect=False):
+        assert raftctl("node add").code == ExitCode.REJECTED
+    assert nodes() == ["n1"]
+    with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=False):
+        assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
+    assert nodes() == ["n1", "n2"]
+    with failing("add_member", errors.NoLeader("no node leads"), has_effect=False):
+        assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
+    assert nodes() == ["n1", "n2"], "the request of the earlier command may still arrive"
+    with failing("ask_all_nodes", errors.Refused("no"), has_effect=False):
+        assert raftctl("node add n3 --learner").code != ExitCode.OK
+    assert nodes() == ["n1", "n2", "n3"], "it is a member"
+    assert raftctl("node remove n2").out == "removed n2; voter: n1\n"
+    assert nodes() == ["n1", "n3"]
+
+
+@pytest.mark.ci
+def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
+    with failing("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
+        assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
+    assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
+    assert nodes() == ["n2"]
+    assert raftctl("node add n3 --learner").code == ExitCode.OK
+    with failing("remove_member", KeyboardInterrupt(), has_effect=True):
+        ran = raftctl("node remove n3 --keep-data")
+    assert ran.code == ExitCode.INTERRUPTED
+    assert ran.err.endswith("to go on: raftctl node remove n3 --keep-data\n")
+    assert nodes() == ["n2", "n3"]
+    kept = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
+    assert (Path(kept) / "data").exists()
+    for line, code in (
+        ("add n2", ExitCode.REJECTED),
+        ("add n3", ExitCode.REJECTED),
+        ("add leader", ExitCode.USAGE),
+        ("add ../n4", ExitCode.USAGE),
+        ("add --at m4:7411", ExitCode.USAGE),
+        ("replace n9", ExitCode.NOT_FOUND),
+    ):
+        assert raftctl(f"node {line}").code == code, line
+    assert ClusterDirectory("c").require().names == ("n2",)

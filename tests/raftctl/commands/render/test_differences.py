@@ -1,0 +1,113 @@
+"""What ``raftctl render`` says about a scene that tiles cannot show as it is."""
+
+from pathlib import Path
+
+import pytest
+
+from raftctl.commands.render.differences import find_differences
+from raftctl.commands.render.scenes import make_bundle, read_bundle
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
+from tests.raftctl.commands.test_task_lifecycle import Later
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.support import wait_until
+
+SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
+  <integrator type="path"></integrator>
+  <sensor type="perspective">
+    <film type="hdrfilm"><integer name="width" value="8"/><integer name="height" value="8"/>
+      <string name="pixel_format" value="rgb"/><rfilter type="box"/></film>
+    <sampler type="independent"><integer name="sample_count" value="1"/></sampler>
+  </sensor>
+  <emitter type="constant"><spectrum name="radiance" value="0.5"/></emitter>
+  <shape type="sphere"><bsdf type="$material"/></shape>
+</scene>"""
+
+
+def written(directory: Path, old: str = "", new: str = "") -> Path:
+    scene = directory / "my scene.xml"
+    scene.write_text(SCENE.replace(old, new))
+    return scene
+
+
+def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path) -> None:
+    assert find_differences(read_bundle(make_bundle(written(tmp_path)))) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ('"diffuse"', '"retarder"', "polarization"),
+        ('"0.5"', '"400:1, 700:0"', "spectra"),
+        ('"rgb"', '"rgba"', "pixel_format=rgba"),
+        ("</film>", '<integer name="crop_width" value="4"/></film>', "crop_width=4"),
+        ('"hdrfilm"', '"specfilm"', "specfilm"),
+        ('"box"', '"lanczos"', "lanczos"),
+        ('<rfilter type="box"/>', "", "gaussian"),
+        ('"independent"', '"multijitter"', "multijitter"),
+        ("</sampler>", '<integer name="seed" value="3"/></sampler>', "seed=3"),
+        ("</sensor>", '</sensor><sensor type="thinlens"/>', "2 sensors"),
+        ("</integrator>", '<float name="timeout" value="1"/></integrator>', "timeout"),
+    ],
+)
+def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, named: str) -> None:
+    [line] = find_differences(read_bundle(make_bundle(written(tmp_path, old, new))))
+    assert named in line
+
+
+def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_path: Path) -> None:
+    (tmp_path / "parts").mkdir()
+    (tmp_path / "parts/light.xml").write_text('<scene><spectrum filename="a.spd"/></scene>')
+    (tmp_path / "parts/a.spd").write_text("beside the included file")
+    (tmp_path / "a.spd").write_text("beside the scene")
+    scene = written(tmp_path, "</scene>", '<include filename="parts/light.xml"/></scene>')
+    assert b"beside the scene" in make_bundle(scene)
+
+
+def test_the_command_prints_the_changes_and_the_other_way(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    scene = written(tmp_path, '<integer name="height" value="8"/>', "")
+    words = (
+        "render",
+        str(scene),
+        "-D",
+        "material=polarizer",
+        "--tiles",
+        "2x1",
+        "-o",
+        str(tmp_path / "a.png"),
+    )
+    rendering = Later(shell, *words)
+    wait_until(cluster.all_watched, 10, "the watch is open")
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
+    notes, _, error = rendering.result().err.partition("error:")
+    other_way = f"raftctl run mitsuba -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
+    assert all(word in notes for word in ("polarization", "height", other_way))
+    assert other_way in error
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ('"path"', '"aov"', "'aov'"),
+        ('"path"', '"stokes"', "mitsuba -m scalar_spectral_polarized"),
+        ('value="1"', 'value="100000"', "samples 100000"),
+        ('<bsdf type="$material"/>', '<string name="filename" value="big.ply"/>', "big.ply has more"),
+        ('"perspective"', '"distant"', "'distant'"),
+        ('"diffuse"', '"my_plugin"', "my_plugin"),
+        ("</scene>", '<path value="."/></scene>', "<path>"),
+    ],
+)
+def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, named: str
+) -> None:
+    with (tmp_path / "big.ply").open("wb") as sparse:
+        sparse.truncate(MAX_UNPACKED_BYTES + 1)
+    ran = shell("render", str(written(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
+    assert ran.code == ExitCode.USAGE
+    assert named in ran.err
+    assert "raftctl run mitsuba" in ran.err
+    assert not cluster.tasks

@@ -1,0 +1,294 @@
+"""``status`` and ``raft status``: which node's answer is shown, and the JSON."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+
+from raftctl.cli.dispatch import run
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import Quorum
+from raftctl.client.routing import timeouts
+from raftd.errors import ExitCode
+from raftd.pb.admin_pb2 import Cut, PeerProgress
+from raftd.pb.scheduler_pb2 import ReadInfo
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+KEYS = {
+    *("cluster", "leader", "term", "commit_index", "quorum", "stale", "executing", "free_nodes", "nodes"),
+    *("pending", "running", "succeeded", "failed", "cancelled"),
+}
+
+
+@pytest.mark.cluster(3)
+def test_status_has_the_documented_keys(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop", "--array", "0-2")
+    cluster.end("t1")
+    value = shell("status", "-o", "json").value
+    assert value.keys() >= KEYS
+    assert (value["leader"], value["stale"], value["pending"], value["succeeded"]) == ("n1", False, 2, 1)
+    assert value["quorum"] == {"voters": 3, "up": 3, "ok": True}
+    assert [node["id"] for node in value["nodes"]] == ["n1", "n2", "n3"]
+    assert [node["raft_role"] for node in value["nodes"]] == ["leader", "follower", "follower"]
+    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
+    assert value["nodes"][0]["address"] == cluster.nodes["n1"].address
+    assert value["free_nodes"][0].keys() >= {"node", "role", "slots_free", "slots"}
+    assert shell("status", "--check").code == 0
+
+
+@pytest.mark.cluster(3)
+def test_a_removed_node_does_not_degrade_the_cluster(
+    shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The replicated state contains a removed node until its lease has expired. The join file still names it, too."""
+    cluster.stop("n3")
+    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (ExitCode.DEGRADED, True)
+    cluster.remove("n3")
+    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (0, False)
+    assert "removed" in shell("node", "list").out
+
+
+@pytest.mark.cluster(3)
+def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    cluster.nodes["n1"].lie("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
+    advice = "n3 has lost log entries that it had acknowledged; try: raftctl node replace n3"
+    ran = shell("status", "--check")
+    assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
+    assert advice in shell("raft", "status").out
+
+
+@pytest.mark.cluster(3)
+def test_nodes_with_different_states_are_named_with_what_to_do(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    cluster.nodes["n1"].lie("NodeInfo", other_states=["n3"])
+    advice = "the states of n3 and the leader differ, and no majority agrees; try: compare what they show"
+    ran = shell("status", "--check")
+    assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
+    cluster.stop("n3")
+    advice = "n3 has ended, because its state differed from that of a majority; try: raftctl node replace n3"
+    assert advice in shell("status").out
+
+
+def test_status_has_a_summary_below_its_sentence(shell: Shell) -> None:
+    first = shell("status").out.splitlines()[1]
+    for part in ("leader n1", "term 2", "quorum 1/1", "commit ", "queue 0 pending 0 running"):
+        assert part in first
+
+
+def test_output_to_a_pipe_is_not_cut(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wide = shell("node", "list", "-o", "wide").out
+    for node in cluster.nodes.values():
+        assert f"{node.address} {os.getpid()} " in " ".join(wide.split())
+    assert max(map(len, shell("status").out.splitlines())) < 120
+    long = "x" * 200
+    shell("submit", "shell", long)
+    assert long in shell("task", "list").out
+    assert long in shell("status").out
+    monkeypatch.setenv("COLUMNS", "80")
+    assert max(map(len, shell("status").out.splitlines())) <= 80
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.stop("n2", "n3")
+    cluster.no_leader()
+    ran = shell("status", "-o", "json", "--timeout", "500ms")
+    assert ran.code == 0
+    assert (ran.value["stale"], ran.value["leader"]) == (True, None)
+    assert ran.value["quorum"] == {"voters": 3, "up": 1, "ok": False}
+    assert [node["pid"] for node in ran.value["nodes"]] == [os.getpid(), None, None]
+    assert shell("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
+    for words in (("--timeout", "500ms"), ("--stale",)):
+        assert "STALE" in shell("status", *words).out
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: ThreadedCluster) -> None:
+    """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
+    cluster.no_leader()
+    for name, applied_index in (("n1", 600), ("n2", 700)):
+        read = ReadInfo(stale=True, answered_by=name, applied_index=applied_index, term=3)
+        cluster.nodes[name].lie("Status", read=read)
+    read = ReadInfo(stale=True, answered_by="n3", applied_index=10_000, term=9, leader="n3")
+    cluster.nodes["n3"].lie("Status", read=read, leader="n3", term=9)
+    cluster.nodes["n3"].lie("NodeInfo", leader="n3", term=9)
+    value = shell("status", "--stale", "-o", "json").value
+    assert (value["answered_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(2)
+def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.stop("n1")
+    value = shell("status", "--stale", "-o", "json").value
+    assert (value["leader"], value["stale"]) == (None, True)
+
+
+def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.stop(*cluster.nodes)
+    ran = shell("status", "--timeout", "300ms")
+    assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
+    assert ran.err.splitlines()[1] == "try: check the address, and whether raftd runs there"
+
+
+@pytest.fixture
+def endless(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the default timeouts endless, so that a test hangs if a command waits for them."""
+    monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 3_600.0)
+
+
+@pytest.mark.usefixtures("endless")
+def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.no_leader()
+    ran = shell("status")
+    assert (ran.code, ran.out.splitlines()[2]) == (
+        0,
+        f"STALE: no node leads; according to n1, index {cluster.index}",
+    )
+    cluster.stop(*cluster.nodes)
+    assert shell("status").code == ExitCode.UNAVAILABLE
+
+
+@pytest.mark.usefixtures("endless")
+@pytest.mark.cluster(3)
+async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedCluster) -> None:
+    """The kernel accepts connections for a paused process, but the process never answers."""
+    cluster.pause("n3")
+    cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
+    local = replace(cluster.endpoints, absent=lambda: {"n3": "paused"})
+    async with AsyncClient(local) as client:
+        view = await client.cluster_view()
+    assert (view.silent, view.absent, view.stale) == (("n3",), {"n3": "paused"}, False)
+    assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
+    assert cluster.nodes["n3"].calls["NodeInfo"] == 0
+
+
+@pytest.mark.cluster(2)
+async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
+    states = iter([{"n1": "paused"}])
+    local = replace(cluster.endpoints, absent=lambda: next(states, {}))
+    async with AsyncClient(local) as client:
+        assert not (await client.cluster_view(leader_timeout_s=60)).stale
+
+
+@pytest.mark.cluster(3)
+def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: ThreadedCluster) -> None:
+    cuts = [Cut(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)]
+    cluster.nodes["n1"].lie("NodeInfo", cuts=cuts[:1])
+    cluster.nodes["n2"].lie("NodeInfo", cuts=cuts)
+    ran = shell("status")
+    assert ran.out.splitlines()[2] == "cut: n1 n3 | n2"
+    shown = shell("status", "-o", "json").value["cuts"]
+    assert len(shown) == 4
+    assert {"from": "n2", "to": "n3"} in shown
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.stop("n3")
+    value = shell("raft", "status", "-o", "json").value
+    assert (value["leader"], value["term"]) == ("n1", 2)
+    assert [node["id"] for node in value["nodes"]] == ["n1", "n2"]
+    assert value["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
+    assert value["silent"] == ["n3"]
+    text = shell("raft", "status").out
+    assert "Replication" in text
+    assert "silent" in text
+
+
+@pytest.mark.cluster(3)
+def test_one_address_is_enough_to_learn_the_others(
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str
+) -> None:
+    assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
+    value = json.loads(capsys.readouterr().out)
+    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
+
+
+@pytest.mark.parametrize("words", [("list",), ("info", "t1")])
+def test_a_stale_answer_about_tasks_says_so(shell: Shell, words: tuple[str, ...]) -> None:
+    shell("submit", "noop")
+    assert "STALE" not in shell("task", *words).out
+    assert shell("task", *words, "--stale").out.startswith("STALE: according to n")
+    for stale in ((), ("--stale",)):
+        value = shell("task", *words, *stale, "-o", "json").value
+        assert (value if isinstance(value, dict) else value[0])["stale"] == bool(stale)
+
+
+def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
+    assert shell("task", "list").err == "no tasks\n"
+    assert (
+        shell("task", "list", "--stale").err == "no tasks (STALE: this node may not know the latest ones)\n"
+    )
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop")
+    cluster.no_leader()
+    value = shell("status", "--stale", "-o", "json").value
+    assert (value["stale"], value["next_pending"][0]["stale"]) == (True, True)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.cluster(3)
+def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_not_up(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    assert "STALE" not in shell("node", "list").out
+    assert [row["stale"] for row in shell("node", "list", "-o", "json").value] == [False] * 3
+    cluster.stop("n1")
+    cluster.pause("n2")
+    cluster.no_leader()
+    words = ("--timeout", "500ms")
+    assert shell("node", "list", *words).out.startswith(
+        "STALE: no quorum: 1 of 3 voters are up; according to n"
+    )
+    rows = shell("node", "list", "-o", "json", *words).value
+    assert [(row["health"], row["stale"]) for row in rows] == [
+        ("silent", True),
+        ("silent", True),
+        ("up", True),
+    ]
+
+
+def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    cluster.start_worker("w1")
+    shell("node", "label", "w1", "pool=cpu", "ticket=1a")
+    cluster.stop("w1")
+    assert shell("status", "--check").code == 0
+    cluster.lose("w1")
+    assert shell("status", "--check").code == shell("cluster", "wait").code == 0
+    assert " w1 " not in shell("doctor").out
+    cluster.start_worker("w2")
+    shell("node", "label", "w2", "pool=cpu")
+    cluster.lose("w2")
+    assert shell("status", "--check").code == ExitCode.DEGRADED
+
+
+def test_status_says_why_work_does_not_move(shell: Shell) -> None:
+    shell("node", "cordon", "n1")
+    for options in ("", "--require a=b", "--delay 5h", "--after j2", ""):
+        shell("submit", "noop", "--array", "1-12", *options.split())
+    shell("pause", "j5")
+    shell("submit", "noop", "--after", "j3")
+    lines = shell("status").out.splitlines()
+    reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
+    assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
+    assert "1 single task waits: after j3" in lines

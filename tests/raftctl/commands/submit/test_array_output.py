@@ -1,0 +1,159 @@
+"""What ``run`` and ``submit`` print and wait for if they make many tasks."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.reads import task_output
+from raftctl.commands.task import bulk
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
+from tests.raftctl.commands.test_task_lifecycle import Later
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.shell import Shell
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def started(shell: Shell, cluster: ThreadedCluster, *words: str) -> Later:
+    running = Later(shell, *words)
+    wait_until(cluster.all_watched, 30, "the watch is open")
+    return running
+
+
+@pytest.mark.cluster(output_limit_bytes=1024)
+def test_run_fails_if_a_part_of_stdout_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+    running = started(shell, cluster, "run", "-q", "--array", "1-2", "cat", "{}")
+    cluster.write("t1", b"one\n", b"x" * 5_000)
+    cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
+    cluster.end("t1")
+    cluster.end("t2")
+    ran = running.result()
+    assert (ran.code, ran.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
+    assert "error: a part of the stdout of t2 is missing\n" in ran.err
+
+
+@pytest.mark.parametrize("size", [0, STDOUT_RESULT_BYTES - 1, STDOUT_RESULT_BYTES])
+def test_a_short_stdout_survives_the_loss_of_its_node(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
+    monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
+    cluster.refuse("Logs", Failure("peer_unreachable"))
+    running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
+    cluster.write("t1", b"x" * size)
+    cluster.end("t1", inline=b"x" * size)
+    ran = running.result()
+    assert (ran.code, ran.out) == ((0, "x" * size) if size < STDOUT_RESULT_BYTES else (ExitCode.NOT_RUN, ""))
+
+
+def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedCluster) -> None:
+    running = started(shell, cluster, "run", "--array", "1-50", "false", "{}")
+    cluster.propose(Cancel(None, 1))
+    lines = running.result().err.splitlines()
+    assert lines[1:] == ["t1 cancelled: cancelled", "j1 ended: 50 cancelled"]
+
+
+def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "dumb")  # no line of progress
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    running = started(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    cluster.write("t1", b"out\n")
+    cluster.write("t2", b"out\n")
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
+    assert [line.split()[1] for line in running.result().err.splitlines() if "==>" in line] == ["t2"]
+
+
+def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
+    Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
+    waiting = started(shell, cluster, "submit", "--file", "tasks.json", "--wait")
+    cluster.end("t1")
+    cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
+    ran = waiting.result()
+    assert ran.code == ExitCode.TASK_FAILED
+    assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
+
+    waiting = Later(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
+    wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
+    cluster.end("t3")
+    cluster.end("t4", pb.TASK_STATE_FAILED, reason="boom")
+    assert [task["state"] for task in waiting.result().value] == ["succeeded", "failed"]
+
+
+def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop")
+    shell("submit", "noop")
+    cluster.write("t2", b"one\ntwo\n")
+    assert shell("logs", "--tail", "1").out == "two\n"
+    assert shell("cancel", "--all").code == 0
+    shell("wait", "t2")
+    assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
+
+
+def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: ThreadedCluster) -> None:
+    """Otherwise, the user would not know their ids, and might submit them again."""
+    Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
+    cluster.refuse("Watch", Failure("refused"))
+    ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
+    assert ran.code != 0
+    assert "t1 t2 continue in the cluster" in ran.err
+
+
+@pytest.mark.parametrize("words", ["run cat", "run --each-line - cat {}", "submit --file -"])
+def test_the_timeout_ends_the_wait_for_stdin(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    source, target = os.pipe()
+    with open(source) as stdin, open(target, "wb"):
+        monkeypatch.setattr(sys, "stdin", stdin)
+        assert "timed out" in shell("--timeout", "10ms", *words.split()).err
+    assert not cluster.tasks
+
+
+def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> None:
+    find = ("shell", "--", "find", "{dir}", "-exec", "rm")
+    assert "index" in shell("submit", "--each", "dir=a,b", *find, "{}", "+").err
+    assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
+
+
+def test_the_name_of_an_array_also_means_its_retried_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    def ids(*words: str) -> list[str]:
+        return shell(*words, "-o", "name").out.split()
+
+    shell("submit", "--name", "ex", "--array", "1-3", "sleep", "{}")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    shell("retry", "t2")
+    assert ids("task", "info", "ex") == ["t1", "t4", "t3"]
+    assert ids("job", "info", "ex") == ["j1"]
+    for task_id in ("t1", "t3", "t4"):
+        cluster.end(task_id)
+    assert shell("wait", "ex").code == 0
+    assert ids("cancel", "ex") == ["j1"]
+
+
+def test_cancel_all_cancels_what_runs_last(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Among the others, the newest is first: it may wait for the end of an older one."""
+    monkeypatch.setattr(bulk, "_CANCEL_BATCH_SIZE", 1)
+    for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
+        shell("submit", "noop", *words)
+    cluster.start("t1")
+    assert shell("cancel", "all").code == 0
+    assert [list(request.ids) for request in cluster.requests("Cancel")] == [["t4"], ["j2"], ["t2"], ["j1"]]

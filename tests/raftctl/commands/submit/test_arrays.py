@@ -1,0 +1,137 @@
+"""The options that make one task for each value: --each, --each-line, --at-once."""
+
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftctl.commands.submit.arrays import parse_each, split_lines
+from raftctl.errors import UsageError
+from raftd.errors import ExitCode
+from raftd.scheduler.state.file_names import from_utf8, to_utf8
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("lr=0.1,0.01", ["0.1", "0.01"]),
+        ("seed=1..3,7", ["1", "2", "3", "7"]),
+        ("frame=008..010", ["008", "009", "010"]),
+        ('text="a,b",c d', ["a,b", "c d"]),
+        ("flag=,--fast", ["", "--fast"]),
+        ("when=2024-2025,1..,x1..2", ["2024-2025", "1..", "x1..2"]),
+        ("filter=a=b", ["a=b"]),
+    ],
+)
+def test_the_values_of_a_name(text: str, values: list[str]) -> None:
+    assert parse_each(text) == (text.partition("=")[0], values)
+
+
+@pytest.mark.parametrize("text", ["lr", "=1", "lr=", "a b=1", "{lr}=1", "n=3..1", "n=1..9999999", 't="a,b'])
+def test_other_text_is_refused_as_values(text: str) -> None:
+    with pytest.raises(UsageError):
+        parse_each(text)
+
+
+@pytest.mark.parametrize(
+    ("data", "null", "lines", "empty_count"),
+    [
+        (b'a b.png\nit\'s,"c".png', False, ["a b.png", 'it\'s,"c".png'], 0),
+        (b"\xef\xbb\xbfa\r\n\r\nb\r\n\n", False, ["a", "b"], 2),
+        (b" a \n\tb", False, [" a ", "\tb"], 0),
+        (b"a\nb\0c\r\0", True, ["a\nb", "c\r"], 0),
+        (b"caf\xe9\n", False, ["caf\udce9"], 0),
+        (b"", False, [], 0),
+    ],
+)
+def test_the_lines_of_a_file(data: bytes, null: bool, lines: list[str], empty_count: int) -> None:
+    assert split_lines(data, null=null) == (lines, empty_count)
+
+
+@given(st.binary().map(lambda data: data.replace(b"\0", b"").decode(errors="surrogateescape")))
+def test_names_that_are_not_utf8_return_unchanged(name: str) -> None:
+    assert from_utf8(to_utf8(name).encode().decode()) == name
+
+
+def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+    names = tmp_path / "names"
+    names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
+    ran = shell(
+        "submit", "--each-line", str(names), "--at-once", "2", "shell", "echo", "{}", "small/{}", "{print $1}"
+    )
+    assert ran.code == 0
+    assert "1 empty line left out" in ran.err
+    assert [task.args[1:] for task in cluster.tasks.values()] == [
+        ["a b.png", "small/a b.png", "{print $1}"],
+        ["{}.png", "small/{}.png", "{print $1}"],
+        ["caf\0é", "small/caf\0é", "{print $1}"],
+    ]
+
+
+def test_a_part_of_the_line_is_enough(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+    (tmp_path / "names").write_text("in/a.txt\n")
+    given = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
+    assert shell("submit", *given, "shell", "{/.}.old", "{text}").code == 0
+    assert list(cluster.tasks["t1"].args) == ["a.old", "{1}"]
+
+
+def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -> None:
+    given = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
+    ran = shell("submit", *given, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
+    assert ran.code == 0
+    assert [" ".join(task.args) for task in cluster.tasks.values()] == [
+        "x --lr=0.1 3 0",
+        "x --lr=0.1 5 1",
+        "x --lr=0.2 3 2",
+        "x --lr=0.2 5 3",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--each lr=1,2 noop x", "{lr} is not in the command"),
+        ("--each lr=1,2 --env A={lr} noop x", "{lr} is not replaced in --env"),
+        ("--each lr=1,2 --env A={lr.} noop {lr}", "{lr.} is not replaced in --env"),
+        ("--each lr=1,2 --in {rl}.csv noop {lr}", "{rl} is not a placeholder"),
+        ("--array 1-2 noop {#}", "{#} is not a placeholder"),
+        ("--array 1-2 --array=3-4 noop", "--array can be given only once"),
+        ("--each-line a --each-line b noop {}", "--each-line can be given only once"),
+        ("--each-row a noop {x} --each-row b", "--each-row can be given only once"),
+        ("--stdin a --stdin b noop", "--stdin can be given only once"),
+        ("shell gzip ::: a b", "GNU parallel"),
+        ("--each lr=1 --each lr=2 noop {lr}", "--each lr is there twice"),
+        ("--each lr=1 --array 1-2 noop {lr}", "--array cannot be combined"),
+        ("--each-line /dev/null noop {}", "/dev/null has no lines"),
+        ("--each-line - --stdin - noop {}", "can read standard input"),
+        ("--null noop x", "--null is only for --each-line"),
+        ("--at-once 2 noop x", "--at-once is only for arrays"),
+        ("--at-once 2 --array 1-9%3 noop", "are the same limit"),
+    ],
+)
+def test_options_that_cannot_mean_anything_are_refused(
+    shell: Shell, cluster: ThreadedCluster, words: str, message: str
+) -> None:
+    ran = shell("submit", *words.split())
+    assert ran.code == ExitCode.USAGE
+    assert message in ran.err
+    assert not cluster.tasks
+
+
+def test_an_array_with_a_single_index_says_how_to_get_several(shell: Shell, cluster: ThreadedCluster) -> None:
+    ran = shell("submit", "--array", "3", "noop")
+    assert [task.array_index for task in cluster.tasks.values()] == [3]
+    assert "for 3 tasks: --array 0-2" in ran.err
+
+
+def test_literal_braces_keep_known_placeholders(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "rows").write_text("f\na\n")
+    command = ("--each-row", str(tmp_path / "rows"), "echo", "{f}", "{g}", "--array", "--array")
+    assert shell("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
+    assert shell("run", "-d", "--stdin=/dev/null", "--literal-braces", *command).code == 0
+    assert list(cluster.tasks["t1"].args) == ["echo", "a", "{g}", "--array", "--array"]

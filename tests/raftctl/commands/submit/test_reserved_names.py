@@ -1,0 +1,65 @@
+"""New work cannot have a name that commands would parse as a selector."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raftctl import Client
+from raftctl.client import wire
+from raftctl.client.errors import InvalidRequest
+from raftd.errors import ExitCode
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.support import wait_until
+
+
+@pytest.mark.parametrize("name", ["1", "t3", "j2", "1-5", "2024-01", "last", "all", "1,t2", "9" * 20])
+def test_selectors_are_rejected(shell: Shell, cluster: ThreadedCluster, tmp_path: Path, name: str) -> None:
+    for options in ([], ["--dry-run"], ["--resume"], ["--array", "1-2"], ["--cron", "0 0 * * *"]):
+        assert (
+            shell("run", "-d", "--stdin=/dev/null", "--name", name, *options, "true").code == ExitCode.USAGE
+        )
+    plain, named = {"kind": "noop"}, {"kind": "noop", "name": name}
+    for document in ([plain, named], {"tasks": [named]}, {"tasks": [plain], "name": name}):
+        (tmp_path / "tasks").write_text(json.dumps(document))
+        assert shell("submit", "--file", str(tmp_path / "tasks")).code == ExitCode.USAGE
+    assert not cluster.tasks
+
+
+def test_placeholders_cannot_produce_a_selector(shell: Shell) -> None:
+    assert shell("submit", "--name", "t{}", "--array", "1-2", "noop").code == ExitCode.USAGE
+    assert shell("submit", "--name", "{x}", "--each", "x=first,last", "noop", "{x}").code == ExitCode.USAGE
+    assert shell("submit", "--name", "tile-{}", "--array", "1-2", "noop").code == 0
+
+
+@pytest.mark.parametrize("name", ["t", "1a", "2024-01-31", "0.1", "last-run", "a,1"])
+def test_similar_names_select_their_own_task(shell: Shell, name: str) -> None:
+    shell("submit", "noop")
+    shell("submit", "--name", name, "noop")
+    assert shell("task", "info", name, "-o", "name").out.split() == ["t2"]
+
+
+def test_a_function_can_have_any_name_but_a_map_cannot(cluster: ThreadedCluster, joined: str) -> None:
+    with Client(address=f"@{joined}") as client:
+        with pytest.raises(InvalidRequest):
+            client.with_options(name="all")
+        future = client.call(all, [])
+        wait_until(lambda: bool(cluster.tasks) or future.done(), 30, "the call is submitted")
+        assert cluster.tasks["t1"].name == "all"
+
+
+def test_existing_work_can_be_resumed_and_retried(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as old_client:
+        old_client.setattr(wire, "validate_name", lambda *_: None)
+        assert shell("run", "-d", "--stdin=/dev/null", "--name", "2024", "--array", "1-2", "true").code == 0
+    assert (
+        shell("run", "-d", "--stdin=/dev/null", "--name", "2024", "--array", "1-3", "--resume", "true").code
+        == 0
+    )
+    assert shell("cancel", "t3").code == shell("retry", "t3").code == 0
+    assert [task.name for task in cluster.tasks.values()] == ["2024"] * 4

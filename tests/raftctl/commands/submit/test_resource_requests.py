@@ -1,0 +1,120 @@
+"""The options ``--cpus``, ``--mem``, ``--gpus``, ``--limit`` and ``--grace``, on their way to the cluster."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftctl import Client, Submission
+from raftctl.client.errors import InvalidRequest
+from raftctl.client.models import Graph, GraphTask, Needs
+from raftd.pb import scheduler_pb2 as pb
+from raftd.slot.resource_limits import memory_request_error
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
+KEYS = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
+NEEDS = {"memory_mib": 9 * 1024, "milli_gpus": 500, "limits": {"db": 2}}
+
+
+def test_options_and_files_say_the_same(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "task").write_text(json.dumps(KEYS))
+    (tmp_path / "graph").write_text(json.dumps({"tasks": [KEYS]}))
+    shell("submit", *OPTIONS, "noop")
+    shell("submit", "--file", str(tmp_path / "task"))
+    shell("submit", "--file", str(tmp_path / "graph"))
+    tasks = shell("task", "list", "-o", "json").value
+    assert [(one["slots"], one["needs"], one["grace_ms"]) for one in tasks] == [(2, NEEDS, 120_000)] * 3
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "--mem 8", "--mem 8X", "--mem 0G", "--mem 9999T", "--gpus 1.5", "--gpus -1", "--gpus nan", "--gpus 0.0001",
+        "--limit db", "--limit db=0", "--limit =1", "--limit db=1 --limit db=2", "--grace 11m",
+    ],
+)  # fmt: skip
+def test_a_wrong_value_is_refused_with_an_example(shell: Shell, typed: str) -> None:
+    answer = shell("submit", *typed.split(), "noop")
+    assert answer.code == 2
+    assert "\ntry: " in answer.err
+    assert shell("task", "list", "-o", "json").value == []
+
+
+def test_info_shows_what_tasks_have_used(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop", "--array", "1-4")
+    cluster.end("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
+    cluster.end("t2", usage=(500 << 20, 2_000))
+    cluster.end("t3", usage=(0, 0))
+    cluster.end("t4")
+    found = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
+    assert [one and tuple(one.values()) for one in found] == [
+        (3 << 30, 1_500),
+        (500 << 20, 2_000),
+        (0, 0),
+        None,
+    ]
+    assert shell("job", "info", "j1", "-o", "json").value["usage"] == {
+        "peak_memory_bytes": 3 << 30,
+        "cpu_ms": 3_500,
+    }
+    assert "500M" in shell("task", "info", "t2").out
+    assert "3G" in shell("job", "info", "j1").out
+
+
+@pytest.fixture
+def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as made:
+        yield made
+
+
+def test_the_sdk_has_the_same_options(client: Client) -> None:
+    submission = Submission("noop", cpus=2, mem="1G", gpus=2, limits={"db": 1})
+    accepted = client.submit(submission), client.submit_graph(Graph((GraphTask(submission),)))
+    for task in map(client.task, (accepted[0].task_id, *accepted[1].task_ids)):
+        assert (task.slots, task.needs) == (2, Needs(1024, 2000, {"db": 1}))
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"mem": 8}, {"gpus": "1"}, {"limits": {"db": 0.5}}, {"limits": "db=1"}, {"cpus": 2, "slots": 3}]
+)
+def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> None:
+    with pytest.raises((InvalidRequest, TypeError)):
+        client.submit(Submission("noop", **wrong))
+
+
+def test_a_second_cancel_during_the_grace_says_the_same(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.raftctl.harness.slots.PlayedSlots.stop", lambda *_: None)
+    shell("submit", "noop", "--grace", "2m")
+    cluster.start("t1")
+    assert shell("cancel", "t1").out == shell("cancel", "t1").out == "t1 is being stopped\n"
+
+
+@pytest.mark.parametrize("max_array", [2, 10], ids=["large", "small"])
+def test_the_advice_after_too_much_memory_raises_the_limit(
+    shell: Shell, cluster: ThreadedCluster, max_array: int
+) -> None:
+    assert shell("settings", f"max_array={max_array}").code == 0
+    shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
+    for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
+        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_error(used_mib << 20, 104 << 20))
+    assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
+    advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
+    assert advice == "retry j1 --failed --mem 1G\n"
+    assert shell(*advice.split()).code == 0
+    assert cluster.tasks["t4"].needs == pb.Needs(memory_mib=1024, limits={"db": 3})
+    assert "with a unit" in shell("retry", "t1", "--mem", "8").err
+    shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
+    assert "--replace" in shell("retry", "yearly", "--mem", "1G").err
+
+
+def test_a_dropped_variable_for_gpus_gets_a_note(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
+    words = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
+    assert shell("run", "--dry-run", *words).err == ""
+    assert shell("run", "--dry-run", "--gpus", "1", *words).err.count("note: your value of CUDA_") == 2

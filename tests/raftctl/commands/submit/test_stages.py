@@ -1,0 +1,159 @@
+"""The sample sheet of docs/recipes.md: three samples through three stages, with stand-ins for the programs."""
+
+import io
+import json
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import Cancel
+from tests.e2e.test_docs import Command, File, recipe
+from tests.raftctl.commands.test_task_lifecycle import Later
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.slots import PlayedSlots
+from tests.support import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _empty_surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def stage(shell: Shell, name: str, *options: str) -> None:
+    ran = shell("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
+    assert ran.code == 0, ran.err
+
+
+def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    sheet, *commands = recipe("A sample sheet")
+    assert isinstance(sheet, File)
+    Path(sheet.name).write_text(sheet.content)
+    # Let the stages also pass files on, as they must on machines without a shared disk.
+    files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
+    for command, options in zip(commands, files, strict=False):
+        assert isinstance(command, Command)
+        words = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
+        ran = shell("run", *options.split(), *words[2:])
+        assert ran.code == 0, ran.err
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
+        cluster.end(f"t{number}", files={f"{sample}.out": b"x"})
+    cluster.end("t10")
+    assert shell("wait", "count").code == ExitCode.TASK_FAILED
+
+    assert shell("retry", "t2", "-q").out.split() == ["t11", "t12", "t13"]
+    for task_id in ("t11", "t12", "t13"):
+        cluster.end(task_id, files={"b.out": b"x"})
+    assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t13", "t9"]
+    assert shell("wait", "map", "sort", "count").code == 0
+
+    stage(shell, "later", "--after-each", "count", "--in", "count:{s}.out")
+    assert [list(cluster.tasks[f"t{number}"].inputs) for number in (14, 15)] == [["t7:a.out"], ["t13:b.out"]]
+
+
+def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    stage(shell, "map")
+    Path("next.json").write_text(
+        json.dumps({"kind": "noop", "each": {"s": ["a", "b"]}, "after_each": ["map"]})
+    )
+    ran = shell("submit", "--file", "next.json")
+    assert (ran.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
+    assert "j1 has 3 tasks" in ran.err
+    Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after_each": ["map"]}))
+    assert shell("submit", "--file", "next.json").code == 0
+    for task_id in ("t1", "t2"):
+        cluster.end(task_id, pb.TASK_STATE_FAILED)
+    assert "t9-t10" in shell("retry", "map", "--failed").out
+
+
+def test_last_includes_what_a_retry_has_brought_back(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("run", "-d", "first")
+    shell("run", "-d", "--after", "last", "second")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    shell("retry", "t1")
+    cluster.end("t3")
+    cluster.end("t4", pb.TASK_STATE_FAILED)
+    assert shell("wait", "last").code == ExitCode.TASK_FAILED
+
+
+def test_a_pipeline_with_resume_can_be_typed_again(shell: Shell, cluster: ThreadedCluster) -> None:
+    def pipeline(samples: str) -> list[str]:
+        known, options = len(cluster.tasks), ("--each", f"s={samples}", "--out", "*")
+        for words in (
+            ("map", *options, "map", "{s}"),
+            ("sort", *options, "--after-each", "map", "--in", "map:{s}.out", "sort", "{s}"),
+            ("merge", "--in", "sort:*.out", "merge"),
+        ):
+            ran = shell("run", "-d", "--resume", "--name", *words)
+            assert ran.code == 0, ran.err
+        return [" ".join(task.args) for task in cluster.tasks.values()][known:]
+
+    def succeed(**samples: str) -> None:
+        for task_id, sample in samples.items():
+            cluster.end(task_id, files={f"{sample}.out": task_id.encode()})
+
+    pipeline("a,b,c")
+    succeed(t1="a", t4="a", t3="c")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    cluster.end("t6", pb.TASK_STATE_FAILED)
+    assert pipeline("new,a,b,c") == ["map new", "map b", "sort new", "sort b", "sort c", "merge"]
+    assert list(cluster.tasks["t12"].inputs) == ["t3:c.out"]
+    succeed(t8="new", t10="new", t12="c")
+    cluster.end("t9", pb.TASK_STATE_FAILED)
+    assert shell("retry", "t9", "-q").out.split() == ["t14", "t15", "t16"]
+    assert pipeline("new,a,b,c") == []
+    succeed(t14="b", t15="b")
+    assert shell("result", "sort", "--into", "all").code == 0
+    assert sorted(path.read_text() for path in Path("all").iterdir()) == ["t10", "t12", "t15", "t4"]
+
+
+def test_the_name_of_a_resumed_job_includes_the_tasks_that_were_on_their_way(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    for array in ("1-2", "1-3"):
+        shell("run", "-d", "--resume", "--name", "sweep", "--array", array, "tool", "{}")
+    cluster.end("t1")
+    cluster.end("t3")
+    cluster.end("t2", pb.TASK_STATE_FAILED)
+    assert shell("wait", "sweep").code == ExitCode.TASK_FAILED
+
+
+def test_if_all_is_done_resume_sets_last_and_checks_the_name(shell: Shell, cluster: ThreadedCluster) -> None:
+    def resume(values: str) -> str:
+        return shell("run", "-d", "--resume", "--name", "map", "--each", f"s={values}", "tool", "{s}").err
+
+    for first in (1, 4):
+        shell("run", "-d", "--name", "map", "--each", "s=a,b,c", "tool", "{s}")
+        for number in range(first, first + 3):
+            cluster.end(f"t{number}")
+    assert "note" not in resume("a,b,c")
+    assert "still means" in resume("c,b,a")
+    assert "still means" in resume("a,c")
+    shell("run", "-d", "other")
+    resume("a,b,c")
+    assert shell("result", "last", "-o", "json").value == shell("result", "j2", "-o", "json").value
+
+
+def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PlayedSlots, "stop", lambda *_: None)  # the program ignores SIGTERM
+    words = ("run", "-d", "--resume", "--name", "one", "tool")
+    shell(*words)
+    cluster.start("t1")
+    cluster.propose(Cancel(task_id=1))
+    asked = cluster.asked("Get")
+    again = Later(shell, *words)
+    wait_until(lambda: cluster.asked("Get") > asked, 10, "the command waits for t1")
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    assert (again.result().code, list(cluster.tasks)) == (0, ["t1", "t2"])

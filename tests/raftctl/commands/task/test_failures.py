@@ -1,0 +1,120 @@
+"""What failed, and why: ``task list --state failed``, ``job info``, ``logs --failed``, and tasks by their names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.process.user import current_user
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import Cancel, Occupy
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+FAILED = pb.TASK_STATE_FAILED
+
+
+@pytest.fixture
+def prices(shell: Shell, cluster: ThreadedCluster) -> None:
+    """Run an array of four tasks; two of them fail for the same reason, and one for another."""
+    shell("submit", "noop", "--array", "0-3", "--name", "prices")
+    for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
+        cluster.write(f"t{number}", b"one\ntwo\n", b"Traceback\n%d\n" % number)
+        cluster.end(f"t{number}", FAILED, reason=reason)
+    cluster.write("t3", b"fine\n")
+    cluster.end("t3")
+
+
+@pytest.mark.usefixtures("prices")
+def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    lines = shell("task", "list", "--state", "failed").out.splitlines()
+    assert [line.split()[0] for line in lines] == ["ID", "t1", "t2", "t4"]
+    assert lines[1].endswith("ValueError: price -1")
+    assert all(len(line) <= 80 for line in lines)
+    assert "fail" not in lines[1], "the state is the same in every row"
+
+
+@pytest.mark.usefixtures("prices")
+def test_a_job_groups_its_failures(shell: Shell) -> None:
+    said = shell("job", "info", "last").out
+    assert "2 x e.g. ValueError: price -1 (0, 3)" in said
+    assert "1 x exit status 3 (1)" in said
+    first, _ = shell("job", "info", "last", "-o", "json").value["failures"]
+    assert first == {
+        "reason": "ValueError: price …",
+        "count": 2,
+        "task_ids": ["t1", "t4"],
+        "titles": ["prices[0]", "prices[3]"],
+    }
+
+
+@pytest.mark.usefixtures("prices")
+def test_the_output_of_failed_tasks(shell: Shell) -> None:
+    ran = shell("logs", "j1", "--failed", "--tail", "3")
+    assert ran.out == "two\n" * 3
+    first = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
+    assert ran.err.splitlines()[:4] == first
+    assert shell("logs", "t3", "--failed").err == "none of these tasks has failed\n"
+    assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
+
+
+def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop", "--array", "0-3")
+    cluster.propose(Cancel(2, None), Cancel(3, None))
+    assert shell("logs", "j1").err.splitlines() == [
+        "t2 cancelled: cancelled",
+        "1 more task ended in the same way without running; to see all: raftctl task list --job j1",
+    ], "pending tasks are not counted"
+    shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
+    shell("wait", "j2")
+    assert shell("logs", "j2", "--failed").err.splitlines() == [
+        f"t5 failed: {cluster.tasks['t5'].reason}",
+        "1 more task ended in the same way without running; to see all: raftctl task list --job j2",
+    ]
+
+
+def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
+    shell: Shell, cluster: ThreadedCluster
+) -> None:
+    shell("submit", "noop", "--array", "0-0")
+    cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
+    cluster.propose(Occupy(1, "n1", 1, 0))
+    shell("cancel", "j1")
+    shell("wait", "j1")
+    assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
+
+
+@pytest.mark.usefixtures("prices")
+def test_a_name_means_the_newest_task_or_job_with_it(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    assert shell("job", "info", "prices", "-q").out == "j1\n"
+    shell("submit", "noop", "--name", "exp1")
+    shell("submit", "noop", "--name", "exp1")
+    shell("submit", "noop")
+    cluster.end("t5")
+    assert shell("task", "info", "exp1", "-q").out == "t6\n"
+    assert shell("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
+    cluster.write("t6", b"six\n")
+    assert shell("logs", "exp1").out == "six\n"
+    assert shell("cancel", "exp1", "-q").out == "t6\n"
+    ran = shell("logs", "exp2")
+    assert (ran.code, ran.err.splitlines()[0]) == (
+        ExitCode.NOT_FOUND,
+        "error: there is no task, job or name 'exp2'",
+    )
+
+
+def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop")
+    cluster.submit(owner=current_user())  # from another terminal
+    assert shell("task", "info", "last", "-q").out == "t1\n"
+    shell("submit", "noop", "--array", "0-1")
+    cluster.submit(owner=current_user())
+    assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
+    assert shell("job", "info", "last", "-q").out == "j1\n"
+    cluster.nodes["n1"].lies["Get"] = lambda got: setattr(got.task, "request_id", "of a new cluster")
+    assert shell("task", "info", "last", "-q").out == "t5\n", "the last task of this user"

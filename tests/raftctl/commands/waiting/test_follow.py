@@ -1,0 +1,172 @@
+"""Tests of printing the output of a task while it runs: requests that come too early, and nodes that are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import threading
+from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.cli import output
+from raftctl.cli.options import GlobalOptions
+from raftctl.client import errors
+from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
+from raftctl.commands.waiting import follow as _following
+from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
+from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
+from tests.raftctl.views.samples import attempt, task
+from tests.support.threads import BLOCKED_S
+
+RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST
+
+
+class ClientWithOutput:
+    """A client whose requests for output have the answers that a test prepares.
+
+    Args:
+        answers: for each request, its output or its error, and the new record of the task. The record changes before
+            the answer arrives. If the output is None, the answer never arrives, as from a lost node.
+    """
+
+    def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
+        self.watch = TaskWatch(running())
+        self._answers = list(answers)
+        self.released: list[int] = []
+
+    async def release_output(self, task_id: str, attempt: int) -> None:
+        self.released.append(attempt)
+
+    async def logs(
+        self, task_id: str, *, attempt: int, on_interruption: Callable[[str], None], **_: bool
+    ) -> AsyncGenerator[LogChunk, None]:
+        found, changed = self._answers.pop(0)
+        self.watch.update(changed)
+        if isinstance(found, Exception):
+            raise found
+        while found is None:
+            if changed.state.terminal:
+                on_interruption("no answer")
+            await asyncio.sleep(0)
+        yield LogChunk(OutputStream.STDOUT, found or b"", "n1", attempt, 0)
+
+
+def running(*earlier: Attempt) -> Task:
+    return task(1, TaskState.RUNNING, *earlier, attempt(len(earlier) + 1, "n3", RUNNING))
+
+
+def ended(*earlier: Attempt) -> Task:
+    return task(1, TaskState.SUCCEEDED, *earlier, attempt(len(earlier) + 1, "n3"))
+
+
+async def follow(client: Any) -> Task:
+    """Print the output of the task, and return its last record."""
+    with open_transcript(GlobalOptions(), "t1") as transcript:
+        last = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
+        transcript.check_complete(last)
+        return last
+
+
+async def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
+    capfdbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    too_early = errors.LogsGone("attempt 1 of t1 has not begun yet")
+    assert await follow(ClientWithOutput((too_early, ended()), (b"done", ended()))) == ended()
+    assert capfdbinary.readouterr() == (b"done", b"")
+
+
+async def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
+    client = ClientWithOutput((BrokenPipeError(), running()))
+    with pytest.raises(BrokenPipeError):
+        await follow(client)
+    assert client.released == [1]
+
+
+async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
+    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    lost = attempt(1, "n2", LOST)
+    answers = [(b"one", running()), (None, running(lost)), (b"two", running(lost)), (b"two!", ended(lost))]
+    with pytest.raises(OutputMismatch, match="t1 succeeded"):
+        await follow(ClientWithOutput(*answers))
+    assert capfdbinary.readouterr().out == b"one"
+
+
+async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
+    capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_following, "_LOST_NODE_TIMEOUT_S", 0.02)
+    with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
+        await follow(ClientWithOutput((None, ended()), (None, ended())))
+    assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
+
+
+async def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    lost = attempt(1, "n2", LOST)
+    await follow(ClientWithOutput((None, running(lost)), (b"done", ended(lost))))
+    assert capfdbinary.readouterr() == (
+        b"done",
+        b"t1: the connection to n2 is lost, so it runs again on n3\n",
+    )
+
+
+async def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first attempt is lost while the thread that prints its output waits for the reader."""
+    begun, room, written = threading.Event(), threading.Event(), []
+
+    def write_output(data: bytes, **_: bool) -> None:
+        begun.set()
+        assert room.wait(20)
+        written.append(data)
+
+    monkeypatch.setattr(output, "write_output", write_output)
+    pieces = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
+    first, second = (Printer(None).write(piece) for piece in pieces)
+    blocked = asyncio.create_task(first)
+    await asyncio.to_thread(begun.wait, 20)
+    blocked.cancel()
+    begun.clear()
+    following = asyncio.create_task(second)
+    assert not await asyncio.to_thread(begun.wait, 0.2), "the first one still writes"
+    room.set()
+    await following
+    assert written == [b"one", b"two"]
+
+
+async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attempt(
+    capfdbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    loop, lost, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
+    client: Any = ClientWithOutput((b"one", running()), (b"one two", ended(lost)))
+
+    class SlowTranscript(Transcript):
+        def begin_attempt(self) -> None:
+            super().begin_attempt()
+            restarted.set()
+
+        def feed(self, chunk: LogChunk) -> LogChunk | None:
+            if chunk.attempt == 1:
+                restarted.clear()
+                loop.call_soon_threadsafe(client.watch.update, running(lost))
+                restarted.wait(4 * BLOCKED_S)
+            return super().feed(chunk)
+
+    transcript = SlowTranscript("t1", print, is_terminal=False)
+    await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
+    assert capfdbinary.readouterr().out == b"one two"
+
+
+async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
+    gone = errors.LogsGone("no node has the output")
+    with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
+        await follow(ClientWithOutput((gone, ended()), (gone, ended())))
+    never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
+    withdrawn = task(1, TaskState.CANCELLED, never_started)
+    assert await follow(ClientWithOutput((gone, withdrawn), (gone, withdrawn))) == withdrawn

@@ -1,0 +1,83 @@
+"""A command first asks the node that led during the last command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftctl.discovery import last
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+
+def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
+    """Run a command that must succeed. Return the nodes that it has asked who they are."""
+    before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
+    ran = shell(*words)
+    assert (ran.code, ran.err) == (0, "")
+    return {name for name, node in cluster.nodes.items() if node.calls["NodeInfo"] > before[name]}
+
+
+@pytest.fixture(autouse=True)
+def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a client would ask another node whether the slow leader was replaced."""
+    monkeypatch.setattr("raftctl.client.routing.timeouts.ASK_OTHER_S", 3_600.0)
+
+
+@pytest.mark.cluster(3)
+def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.lead("n3")
+    assert asked_by(shell, cluster, "submit", "noop") == {"n1", "n3"}
+    assert asked_by(shell, cluster, "status") == {"n1", "n2", "n3"}
+    assert asked_by(shell, cluster, "submit", "noop") == {"n3"}
+    assert asked_by(shell, cluster, "task", "list") == {"n3"}
+
+
+@pytest.mark.cluster(3)
+def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.lead("n3")
+    shell("submit", "noop")
+    cluster.stop("n3")
+    cluster.lead("n2")
+    assert "n2" in asked_by(shell, cluster, "submit", "noop")
+    assert asked_by(shell, cluster, "submit", "noop") == {"n2"}
+
+
+@pytest.mark.cluster(3)
+def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+    """A follower would forward the submission, and the answer does not name the leader."""
+    cluster.lead("n2")
+    last.note_leader(cluster.nodes["n3"].address)
+    shell("submit", "-q", "noop")
+    assert last.noted_leader() == cluster.nodes["n2"].address
+
+
+@pytest.mark.cluster(2)
+def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: ThreadedCluster) -> None:
+    """It would get the token of this cluster."""
+    with ThreadedCluster() as other:
+        last.note_leader(other.nodes["n1"].address)
+        assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
+        assert not other.nodes["n1"].calls
+
+
+@pytest.mark.cluster(2)
+def test_commands_work_if_the_leader_cannot_be_noted(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
+    assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
+    assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
+
+
+@pytest.mark.cluster(3)
+def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: ThreadedCluster) -> None:
+    """A leader that was cut off still answers with --stale, and its answers become older and older."""
+    cluster.lead("n3")
+    shell("submit", "noop")
+    cluster.lead("n1")
+    cluster.nodes["n3"].lie("NodeInfo", leader="", leader_address="")
+    shell("task", "list", "--stale")
+    assert asked_by(shell, cluster, "task", "list", "--stale") == {"n1"}

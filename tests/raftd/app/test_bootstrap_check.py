@@ -1,0 +1,140 @@
+"""The first start of a member from its join file: when it may create its store, and when it must not."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from raftd.app.bootstrap_check import confirm_first_start
+from raftd.base.config import NodeConfig
+from raftd.errors import PeerUnreachable, Unavailable
+from raftd.security.join_file import read
+from raftd.services.startup import StartupServer
+from raftd.storage.errors import LostStore
+from raftd.storage.start_history import Start
+from raftd.transport.channels import RemoteNode
+from raftd.transport.member_client import fetch_latest_start
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import PeerClient
+from tests.support import eventually, free_port, free_ports
+from tests.support.certificates import member_node, write_join_file
+
+CLUSTER = 0xC1
+PORTS = 3
+
+
+class Machines:
+    """Three machines that start for the first time."""
+
+    def __init__(self, path: Path) -> None:
+        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(PORTS)]
+        self.founders = [f"n{number}={number}@{address}" for number, address in enumerate(self.addresses, 1)]
+        self._path = path
+
+    def config(self, number: int, listen: str = "") -> NodeConfig:
+        address = self.addresses[number - 1]
+        return NodeConfig(
+            self._path / f"n{number}",
+            name=f"n{number}",
+            join_file=write_join_file(self._path / f"n{number}.join", CLUSTER, f"n{number}", self.founders),
+            listen=listen or address,
+            advertise=address,
+        )
+
+    def start(self, number: int, listen: str = "") -> asyncio.Task[None]:
+        config = self.config(number, listen)
+        return asyncio.create_task(confirm_first_start(config, read(config.join_file)))
+
+    def member(
+        self,
+        number: int,
+        *,
+        knows: dict[int, Start] | None = None,
+        stores: tuple[int, ...] = (1, 2, 3),
+        removed: tuple[int, ...] = (),
+    ) -> StartupServer:
+        """Return a member that knows these starts, and that names these stores as members."""
+        members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
+        starts = knows or {}
+        address = self.addresses[number - 1]
+        return StartupServer(
+            address,
+            member_node(CLUSTER, number, f"n{number}"),
+            FaultTable(f"n{number}", None),
+            lambda store: starts.get(store, Start()),
+            lambda: members,
+            removed,
+            lambda: Unavailable("it waits"),
+        )
+
+
+@asynccontextmanager
+async def serving(*members: StartupServer) -> AsyncIterator[None]:
+    for member in members:
+        await member.start()
+    try:
+        yield
+    finally:
+        for member in members:
+            await member.stop(0.5)
+
+
+@pytest.fixture
+def machines(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Machines:
+    caplog.set_level(logging.INFO)
+    return Machines(tmp_path)
+
+
+async def test_all_members_start_when_the_last_one_is_up(
+    machines: Machines, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def begin(number: int, all_ready: asyncio.Barrier) -> None:
+        await machines.start(number)
+        async with serving(machines.member(number)):  # a member that has started still answers the others
+            await all_ready.wait()
+
+    all_ready = asyncio.Barrier(PORTS)
+    async with asyncio.TaskGroup() as starting, asyncio.timeout(30):
+        early = [starting.create_task(begin(number, all_ready)) for number in (1, 2)]
+        await eventually(lambda: caplog.text.count("members are up: n3: ") == 2, 30, "both wait for n3")
+        assert all_ready.n_waiting == 0
+        assert not any(task.done() for task in early)
+        starting.create_task(begin(3, all_ready))
+
+
+async def test_a_store_that_another_member_remembers_is_not_created_again(machines: Machines) -> None:
+    async with serving(machines.member(2), machines.member(3, knows={1: Start(4)})):
+        with pytest.raises(LostStore, match="n3 knows start 4 of this node") as caught:
+            await asyncio.wait_for(machines.start(1), 30)
+        assert "raftctl node replace n1" in caught.value.try_
+
+
+async def test_a_member_that_never_started_does_not_join_a_changed_cluster(machines: Machines) -> None:
+    async with serving(machines.member(2, stores=(1, 2, 4))):
+        with pytest.raises(LostStore, match="the cluster has replaced n3"):
+            await asyncio.wait_for(machines.start(1), 30)
+
+
+async def test_only_the_machine_at_the_address_of_the_member_can_start(
+    machines: Machines, caplog: pytest.LogCaptureFixture
+) -> None:
+    """If a join file was copied to two machines, both would vote with the same store."""
+    async with serving(*(machines.member(number) for number in (1, 2, 3))):
+        copy = machines.start(1, f"127.0.0.1:{free_port()}")
+        await eventually(lambda: "leads to another process" in caplog.text, 30, "it has noticed that")
+        assert not copy.done()
+        copy.cancel()
+        await asyncio.gather(copy, return_exceptions=True)
+
+
+async def test_an_answer_of_another_store_does_not_count(machines: Machines, tmp_path: Path) -> None:
+    caller = PeerClient(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
+    async with serving(machines.member(2)):
+        with pytest.raises(PeerUnreachable, match="n3 is a worker, or another node than expected"):
+            await fetch_latest_start(caller, RemoteNode("n3", 3, machines.addresses[1]), 30)
+    await caller.close()

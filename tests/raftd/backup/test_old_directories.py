@@ -1,0 +1,39 @@
+"""A node, ``recover`` and ``--from`` refuse the data of an older format, and change nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftd.backup import recover
+from raftd.base.filesystem import RealFileSystem
+from raftd.base.formats import BASE_FORMAT, TOO_OLD_HINT
+from raftd.errors import UnknownFormat
+from raftd.storage.directory import LOCK_FILE, DataDirectory, WorkerDirectory
+from raftd.storage.identity import Identity, write_identity
+from tests.support.old_versions import tree_of
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        pytest.param(lambda path: DataDirectory.open(str(path)), id="member"),
+        pytest.param(lambda path: WorkerDirectory.open(str(path)), id="worker"),
+        pytest.param(
+            lambda path: recover.recover([path], path / "b", accept_loss=True, force=True), id="recover"
+        ),
+    ],
+)
+def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftd.storage.identity.BASE_FORMAT", BASE_FORMAT - 1)
+        patch.setattr("raftd.storage.identity.__version__", "0.3.0")
+        write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
+    (tmp_path / LOCK_FILE).write_text("1")
+    before = tree_of(tmp_path)
+    with pytest.raises(UnknownFormat, match=r"raftd 0\.3\.0") as refused:
+        use(tmp_path)
+    assert refused.value.try_ == TOO_OLD_HINT
+    assert tree_of(tmp_path) == before

@@ -1,0 +1,364 @@
+"""A backup from what is left of the data directories of three members."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftd.app import bootstrap
+from raftd.backup.archive import check_backup
+from raftd.backup.recover import Recovery, recover
+from raftd.base.filesystem import RealFileSystem, RealReadableFile, SalvageFileSystem
+from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.packs import PackStore
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, encode_conf_change
+from raftd.codec.snapshot import encode_snapshot
+from raftd.errors import ConfigError, Rejected, StorageError, WrongIdentity
+from raftd.raft.types import Configuration, Entry, EntryType, HardState
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.commands import (
+    Batch,
+    Command,
+    Header,
+    MembershipChange,
+    MembershipChangeKind,
+    RecordBlob,
+)
+from raftd.scheduler.state.model import TaskSpec
+from raftd.storage.directory import DataDirectory
+from raftd.storage.errors import DataDirectoryLocked, StateDiverged
+from raftd.storage.identity import Identity
+from raftd.storage.start_history import Start
+from tests.raftd.scheduler.world import START_MS, registration, submission
+
+MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
+SEGMENT_BYTES = 16 * 1024
+DATE_MS = 1_800_000_000_000
+SMALL, LARGE = b"small", b"large" * SMALL_BLOB_BYTES
+SUBMITTED = 8
+
+
+class KilledCluster:
+    """The data directories of three members that were killed. All have the same log, with ``SUBMITTED`` tasks."""
+
+    def __init__(self, path: Path, cluster_id: str = "c1", members: tuple[str, ...] = MEMBERS) -> None:
+        self.path = path
+        self.stores = [path / name / "data" for name in ("n1", "n2", "n3")[: len(members)]]
+        payloads = [TaskSpec("python", payload_ref=compute_ref(data)) for data in (SMALL, LARGE)]
+        specs = [*payloads, *(TaskSpec("noop", args=(f"<{number}>",)) for number in range(SUBMITTED - 2))]
+        commands: list[Command] = [registration("n1", kinds=("noop", "python"))]
+        commands += [RecordBlob(compute_ref(data), ("n1", "n2")) for data in (SMALL, LARGE)]
+        commands += [submission(f"request-{number}", spec) for number, spec in enumerate(specs)]
+        self.entries = [
+            Entry(
+                1, index, EntryType.NORMAL, encode_batch(Batch(Header(START_MS, 0, date_ms=DATE_MS), (one,)))
+            )
+            for index, one in enumerate(commands, 2)
+        ]
+        for number, store in enumerate(self.stores, 1):
+            bootstrap.create_bootstrap_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
+            directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
+            for entry in self.entries:
+                directory.log.append(HardState(1, 0, entry.index - 1), [entry], sync=True)
+                directory.log.acknowledge()
+            directory.log.close()
+            directory.close()
+        for store in self.stores[:2]:
+            packs = PackStore(RealFileSystem(), str(self._blobs(store) / "packs"))
+            packs.put({compute_ref(SMALL).digest: SMALL})
+            packs.close()
+            DiskBlobs(self._blobs(store)).put(LARGE)
+
+    @staticmethod
+    def _blobs(store: Path) -> Path:
+        path = store / "blobs"
+        path.mkdir(exist_ok=True)
+        return path
+
+    def recover(self, *numbers: int, accept_loss: bool = False) -> Recovery:
+        """Recover from these directories, and check that nothing in them has changed."""
+        before = self.content()
+        found = recover(
+            [self.stores[number - 1] for number in numbers], self.path / "a.backup", accept_loss=accept_loss
+        )
+        assert self.content() == before
+        return found
+
+    def content(self) -> dict[Path, bytes]:
+        files = (path for store in self.stores for path in store.rglob("*") if path.is_file())
+        return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
+
+    def destroy(self, number: int, task: int) -> None:
+        """Overwrite a sector of the log with the record of a task."""
+        for path in (self.stores[number - 1] / "log").iterdir():
+            raw = path.read_bytes()
+            if (found := raw.find(b"<%d>" % task)) >= 0:
+                start = found // 512 * 512
+                path.write_bytes(raw[:start] + b"?" * 512 + raw[start + 512 :])
+                return
+        raise AssertionError(f"there is no task {task}")
+
+    @contextmanager
+    def running(self, number: int) -> Iterator[DataDirectory]:
+        """Open a directory, and stop its node normally at the end."""
+        directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
+        yield directory
+        directory.log.close()
+        directory.mark_stopped()
+        directory.close()
+
+    def change_members(self, number: int, change: MembershipChange, *, committed: bool) -> None:
+        """Append a change of the members to a log."""
+        entry = Entry(1, self.entries[-1].index + 1, EntryType.CONF_CHANGE, encode_conf_change([change]))
+        with self.running(number) as directory:
+            directory.log.append(HardState(1, 0, entry.index - (not committed)), [entry], sync=True)
+
+    def move(self, number: int) -> Path:
+        """Stop a node normally, and return a copy of its directory."""
+        with self.running(number):
+            pass
+        return shutil.copytree(self.stores[number - 1], self.path / f"moved-{number}")
+
+    def take_snapshot(self, number: int, index: int, missing: int = 0) -> Path:
+        """Replace the log up to this entry by a snapshot. Return the path of the snapshot.
+
+        Args:
+            missing: a task that the snapshot does not contain, although it should; 0 for none.
+        """
+        directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
+        machine = StateMachine()
+        machine.apply_genesis(1, decode_genesis(directory.recovered.entries[0].data))
+        for entry in self.entries[: index - 1]:
+            machine.apply(entry.index, decode_batch(entry.data))
+        if missing:
+            machine.state.tasks.remove(missing)
+        writer = directory.snapshots.begin(index, 1, Configuration((1, 2, 3)), received=True)
+        for piece in encode_snapshot(machine.state.freeze()):
+            writer.write(piece)
+        writer.finish()
+        directory.log.install(writer.publish(), None, self.entries[index - 1 :])
+        directory.log.close()
+        directory.close()
+        [path] = (self.stores[number - 1] / "snapshots").iterdir()
+        return path
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> KilledCluster:
+    return KilledCluster(tmp_path)
+
+
+def test_one_disk_of_three_is_enough(cluster: KilledCluster) -> None:
+    found = cluster.recover(1)
+    last = cluster.entries[-1].index
+    assert (found.index, found.commit_index, found.last_date_ms) == (last, last - 1, DATE_MS)
+    assert (found.counts.pending, found.lost_nodes, found.tasks_without_files) == (
+        SUBMITTED,
+        ("n2", "n3"),
+        (),
+    )
+    backup = check_backup(cluster.path / "a.backup")
+    assert (backup, backup.blob_count, backup.missing_count) == (found.backup, 2, 0)
+    assert f"All entries up to {last} are here" in found.text()
+    assert "Never start n2, n3 again" in found.text()
+
+
+def test_another_file_is_not_replaced(cluster: KilledCluster) -> None:
+    (cluster.path / "a.backup").write_text("my thesis")
+    with pytest.raises(Rejected, match="is not a backup"):
+        cluster.recover(1)
+    assert (cluster.path / "a.backup").read_text() == "my thesis"
+
+
+def test_a_dry_run_finds_the_same_and_writes_nothing(cluster: KilledCluster) -> None:
+    found = recover([cluster.stores[2]], None)
+    assert replace(cluster.recover(3), backup=None) == found
+    assert found.tasks_without_files == ("t1", "t2")
+    assert "missing: t1, t2" in found.text()
+
+
+def test_files_come_from_all_directories_and_damaged_copies_are_not_used(cluster: KilledCluster) -> None:
+    large = cluster.stores[0] / "blobs" / "pinned" / compute_ref(LARGE).digest
+    large.write_bytes(b"x" + LARGE[1:])
+    cluster.destroy(2, 3)  # so that there is no majority
+    cluster.destroy(3, 3)
+    assert cluster.recover(1, 3).tasks_without_files == ("t2",)
+    assert cluster.recover(1, 2, 3).tasks_without_files == ()
+
+
+def test_a_normal_start_is_enough_if_a_majority_is_intact(cluster: KilledCluster) -> None:
+    with pytest.raises(StorageError, match="n1, n3 are intact, and a majority"):
+        cluster.recover(1, 3)
+    (cluster.stores[0] / "incarnation.json").unlink()  # the node would not start
+    assert cluster.recover(1, 3).unusable.keys() == {"n1"}
+
+
+def test_force_overrules_an_intact_majority(cluster: KilledCluster) -> None:
+    with pytest.raises(StorageError) as refused:
+        recover(cluster.stores, None)
+    assert "--force" in refused.value.try_
+    assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
+
+
+def test_moved_directories_can_start_only_if_all_members_can_answer(cluster: KilledCluster) -> None:
+    copies = [cluster.move(number) for number in (1, 2, 3)]
+    with pytest.raises(StorageError, match="nothing has to be recovered"):
+        recover(copies, None)
+    assert recover(copies[1:], None).unusable.keys() == {"n2", "n3"}
+
+
+def test_an_old_copy_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
+    with cluster.running(3) as directory:
+        directory.starts.record(2, Start(1, 77))
+    assert cluster.recover(2, 3).unusable.keys() == {"n2"}
+
+
+def test_a_learner_does_not_count_for_the_majority(cluster: KilledCluster) -> None:
+    added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
+    cluster.change_members(1, added, committed=True)
+    learners = [cluster.path / "n4"]
+    bootstrap.create_joining_dir(learners[0], Identity(0xC1, 4, "n4"), SEGMENT_BYTES)
+    assert recover([cluster.stores[0], *learners], None).lost_nodes == ("n2", "n3")
+
+
+def test_only_a_committed_removal_changes_the_majority(tmp_path: Path) -> None:
+    cluster = KilledCluster(tmp_path, members=MEMBERS[:2])
+    removal = MembershipChange(MembershipChangeKind.REMOVE, 2, "n2", "127.0.0.1:7002")
+    cluster.change_members(1, removal, committed=False)
+    assert cluster.recover(1).lost_nodes == ("n2",)
+    with cluster.running(1) as directory:
+        directory.log.append(HardState(1, 0, directory.recovered.last_index), [], sync=True)
+    with pytest.raises(StorageError, match="n1 are intact, and a majority"):
+        cluster.recover(1)
+
+
+def test_another_end_of_the_log_is_named_unless_it_is_proven_wrong(cluster: KilledCluster) -> None:
+    last = cluster.entries[-1].index
+    with cluster.running(2) as directory:
+        directory.log.append(HardState(2, 0, last - 1), [Entry(2, last, EntryType.NORMAL, b"")], sync=True)
+    found = recover(cluster.stores[:2], None, force=True)
+    assert (found.counts.pending, found.to_json()["other_logs"].keys()) == (SUBMITTED - 1, {"n1"})
+    assert f"n1 alone gives {SUBMITTED} pending" in found.text()
+    with cluster.running(1) as directory:
+        directory.log.append(HardState(3, 0, last), [], sync=True)
+    found = recover(cluster.stores[:2], None, force=True)
+    assert (found.counts.pending, found.other_logs) == (SUBMITTED, {})
+
+
+def test_copies_of_nodes_that_were_killed_are_no_majority(cluster: KilledCluster) -> None:
+    """A node refuses such a copy, because votes may be missing in it. So only a recovery can help."""
+    copies = [shutil.copytree(store, cluster.path / "copies" / store.parent.name) for store in cluster.stores]
+    found = recover(copies, None)
+    assert (found.counts.pending, found.lost_nodes) == (SUBMITTED, ())
+    assert "n1 cannot start from this directory" in found.text()
+
+
+def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledCluster) -> None:
+    other = KilledCluster(cluster.path / "other", "c2")
+    with pytest.raises(WrongIdentity, match="different clusters"):
+        recover([cluster.stores[0], other.stores[1]], None)
+    shutil.copytree(cluster.stores[0], cluster.path / "copy")
+    with pytest.raises(WrongIdentity, match="copies of the same directory, that of n1"):
+        recover([cluster.stores[0], cluster.path / "copy"], None)
+    bootstrap.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
+    with pytest.raises(ConfigError, match="workers have no log"):
+        recover([cluster.path / "worker"], None)
+    running = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
+    with pytest.raises(DataDirectoryLocked, match=f"process {os.getpid()}"):
+        recover([cluster.stores[0]], None)
+    running.log.close()
+    running.close()
+
+
+def test_what_is_lost_on_all_disks_must_be_accepted(cluster: KilledCluster) -> None:
+    for number in (1, 2):
+        cluster.destroy(number, 3)
+    with pytest.raises(StorageError, match=r"which entry 10 is valid, .* entries 10 to 12 are lost"):
+        cluster.recover(1, 2)
+    assert not (cluster.path / "a.backup").exists()
+    found = cluster.recover(1, 2, accept_loss=True)
+    assert (found.index, found.end_index, found.counts.pending) == (9, 12, 5)
+    assert "entries 10 to 12 are lost" in found.text()
+
+
+def test_errors_name_the_file(cluster: KilledCluster) -> None:
+    with pytest.raises(StorageError, match=r"missing/a\.backup cannot be written: No such file"):
+        recover([cluster.stores[0]], cluster.path / "missing" / "a.backup")
+
+
+def test_a_damaged_end_must_be_accepted(cluster: KilledCluster) -> None:
+    cluster.destroy(1, 5)
+    with pytest.raises(StorageError, match="the end of the log of n1 is damaged"):
+        cluster.recover(1)
+    assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
+
+
+def test_a_damaged_snapshot_is_replaced_by_the_log_of_another_node(cluster: KilledCluster) -> None:
+    cluster.destroy(2, 5)
+    snapshot = cluster.take_snapshot(1, 7)
+    whole = cluster.recover(1)
+    assert whole.counts.pending == SUBMITTED
+    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    with pytest.raises(StorageError, match="nothing can be recovered"):
+        cluster.recover(1, accept_loss=True)
+    assert cluster.recover(1, 2, accept_loss=True).counts == whole.counts
+
+
+def test_a_snapshot_of_a_node_with_a_wrong_state_is_used_only_if_nothing_else_is_left(
+    cluster: KilledCluster,
+) -> None:
+    cluster.take_snapshot(1, 7, missing=1)
+    directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
+    directory.log.close()
+    directory.condemn("any words", StateDiverged.code)
+    directory.close()
+    assert cluster.recover(1, 3).counts.pending == SUBMITTED
+    with pytest.raises(StorageError, match=r"only n1 has a snapshot, and .* its state was wrong"):
+        cluster.recover(1)
+    assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
+
+
+class BadBlock(RealReadableFile):
+    """A file whose second block cannot be read."""
+
+    def pread(self, length: int, offset: int) -> bytes:
+        if offset <= 4096 < offset + length:
+            raise OSError(errno.EIO, "Input/output error")
+        return super().pread(length, offset)
+
+
+def test_blocks_that_cannot_be_read_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "file").write_bytes(b"-" * 10_000)
+    monkeypatch.setattr("raftd.base.filesystem.RealReadableFile", BadBlock)
+    assert SalvageFileSystem().read(str(tmp_path / "file")) == b"-" * 4096 + b"\xff" * 4096 + b"-" * 1808
+
+
+def test_files_that_cannot_be_opened_do_not_prevent_a_recovery(
+    cluster: KilledCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    damaged = str(cluster.stores[1])
+    open_read, listdir = RealFileSystem.open_read, RealFileSystem.listdir
+
+    def open_undamaged(fs: RealFileSystem, path: str) -> RealReadableFile:
+        if path.startswith(f"{damaged}/log/"):
+            raise OSError(errno.EIO, "Input/output error", path)
+        return open_read(fs, path)
+
+    def list_undamaged(fs: RealFileSystem, path: str) -> list[str]:
+        if path == f"{damaged}/blobs/packs":
+            raise OSError(errno.EIO, "Input/output error", path)
+        return listdir(fs, path)
+
+    monkeypatch.setattr(RealFileSystem, "open_read", open_undamaged)
+    monkeypatch.setattr(RealFileSystem, "listdir", list_undamaged)
+    found = recover([cluster.stores[1], cluster.stores[2]], None, accept_loss=True)
+    assert (found.counts.pending, found.tasks_without_files) == (SUBMITTED, ("t1",))

@@ -1,0 +1,296 @@
+"""Nodes with real blob stores and a simulated network, which can disconnect, hang, and send wrong bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Sequence,
+)
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from raftd.base.filesystem import RealFileSystem
+from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.local import Chunk, LocalBlobs
+from raftd.blobs.packs import PackStore
+from raftd.blobs.quorum_write import TransferTimeouts
+from raftd.blobs.ref import compute_ref
+from raftd.errors import PeerUnreachable, RaftdError
+from raftd.scheduler.reads import blob_replication
+from raftd.scheduler.state.commands import Command, DropCopies, RecordBlob
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Reply
+from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support.read_errors import FlakyFile
+
+if TYPE_CHECKING:
+    from raftd.node.member_context import MemberContext
+
+
+async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for frame in frames:
+        yield frame
+
+
+class FakeFiles(RealFileSystem):
+    """The file system of a node whose disk can be full or unreadable. The arguments return whether it is."""
+
+    def __init__(
+        self, is_full: Callable[[], bool] = lambda: False, is_unreadable: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_full = is_full
+        self._is_unreadable = is_unreadable
+
+    def open_read(self, path: str) -> Any:
+        return FlakyFile(self._is_unreadable, path)
+
+    def read(self, path: str) -> bytes:
+        with FlakyFile(self._is_unreadable, path) as file:
+            return file.read()
+
+    def available_bytes(self, path: str) -> int:
+        return HEADROOM_BYTES if self._is_full() else super().available_bytes(path)
+
+
+def local_blobs(
+    path: Path,
+    is_full: Callable[[], bool] = lambda: False,
+    is_unreadable: Callable[[], bool] = lambda: False,
+    **options: Any,
+) -> LocalBlobs:
+    """Return a blob store in this directory. The options are those of ``DiskBlobs``."""
+    disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
+    return LocalBlobs(disk, PackStore(FakeFiles(is_full, is_unreadable), f"{path}/packs"))
+
+
+async def hold(local: LocalBlobs, data: bytes) -> BlobRef:
+    """Store a replica on one node."""
+    blob = await local.ingest(data)
+    await local.write([blob])
+    return blob.ref
+
+
+class FakeNetwork:
+    """The blob stores of all nodes, and the faults between them."""
+
+    def __init__(self, path: Path, names: Iterable[str], *, clock_ms: Callable[[], int] = lambda: 0) -> None:
+        self._path = path
+        self.full: set[str] = set()
+        """Nodes whose disk is full."""
+        self.unreadable: set[str] = set()
+        """Nodes on which reading a file fails."""
+        self._clock_ms = clock_ms
+        self.nodes: dict[str, LocalBlobs] = {}
+        for name in names:
+            self.start(name)
+        self.cut: set[str] = set()
+        """Nodes that cannot be reached; calls to them fail at once."""
+        self.paused: set[str] = set()
+        """Nodes that neither answer nor close a connection."""
+        self.lying: set[str] = set()
+        """Nodes that send wrong bytes."""
+        self.before_piece: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
+        """Is awaited before each piece that is pushed to the node with this name, or pulled from it."""
+        self.pushes: list[str] = []
+        self.pulls: list[str] = []
+        self.pull_gate = asyncio.Event()
+        self.pull_gate.set()
+
+    def start(self, name: str) -> None:
+        """Open the blob store of a node, as a new process would."""
+        self.nodes[name] = local_blobs(
+            self._path / name,
+            partial(self._is_full, name),
+            lambda: name in self.unreadable,
+            sync=partial(self._sync, name),
+            clock_ms=self._clock_ms,
+        )
+
+    def _is_full(self, name: str) -> bool:
+        return name in self.full
+
+    def _sync(self, name: str, fd: int) -> None:
+        if self._is_full(name):
+            raise OSError(errno.ENOSPC, "no space")
+
+    def blobs(
+        self, name: str, directory: FakeDirectory, *, is_worker: bool = False, **limits: float
+    ) -> ClusterBlobs:
+        """Return this node's ``ClusterBlobs``. Keyword arguments go to ``TransferTimeouts``."""
+        patient = TransferTimeouts(
+            **{"hedge_delay_s": 60, "stall_s": 60, "timeout_s": 60, "renew_interval_s": 60, **limits}
+        )
+        drop = None if is_worker else partial(directory.drop, name)
+        return ClusterBlobs(
+            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, drop, patient
+        )
+
+    def damage(self, name: str, data: bytes) -> None:
+        """Flip a bit in one node's copy of a blob."""
+        for path in filter(Path.is_file, (self._path / name).rglob("*")):
+            path.write_bytes(path.read_bytes().replace(data, bytes([data[0] ^ 1]) + data[1:]))
+
+    def holders(self, data: bytes) -> set[str]:
+        """Return the nodes that really have a replica, which the cache does not delete."""
+        digest = compute_ref(data).digest
+        return {name for name, node in self.nodes.items() if (stat := node.stat(digest)) and stat.pinned}
+
+
+class FakePeers:
+    """The ``PeerBlobs`` of any node."""
+
+    def __init__(self, network: FakeNetwork, directory: FakeDirectory) -> None:
+        self._network = network
+        self._directory = directory
+
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
+        self._network.pushes.append(node)
+        await self._reach(node)
+        other = self._network.nodes[node]
+        await other.write(await other.receive_group(self._delayed(node, pieces)))
+
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
+        self._network.pulls.append(node)
+        await self._network.pull_gate.wait()
+        await self._reach(node)
+        other, lies = self._network.nodes[node], node in self._network.lying
+        async with aclosing(other.send(await other.load(digests), "")) as pieces:
+            async for piece in pieces:
+                await self._network.before_piece(node)
+                yield {ref: bytes(len(data)) if lies else data for ref, data in piece.items()}
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        await self._reach(node)
+        return await self._network.blobs(node, self._directory).hold(group)
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        await self._reach(node)
+        await self._network.nodes[node].renew(refs)
+
+    async def _delayed(self, node: str, pieces: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
+        async for piece in pieces:
+            await self._network.before_piece(node)
+            yield piece
+
+    async def _reach(self, node: str) -> None:
+        if node in self._network.cut:
+            raise PeerUnreachable(f"{node} cannot be reached")
+        if node in self._network.paused:
+            await asyncio.Event().wait()
+
+
+class FakeDirectory:
+    """A ``BlobDirectory`` on a real state, whose voters the test sets.
+
+    Attributes:
+        older: by digest, the outdated record that a follower still has, or None if it has no record yet.
+        entry_count: how many entries the nodes have added to the log.
+    """
+
+    def __init__(self, voters: Sequence[str], world: SchedulerWorld | None = None) -> None:
+        self.world = world or SchedulerWorld(voters)
+        self.older: dict[str, BlobRecord | None] = {}
+        self.down: set[str] = set()
+        self.entry_count = 0
+        self.elect(*voters)
+
+    async def propose(self, commands: Sequence[Command], **_: object) -> tuple[Reply, ...]:
+        self.entry_count += 1
+        return tuple(self.world.apply(*commands).replies)
+
+    async def enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        await self.propose([RecordBlob(ref, tuple(holders), task_id)])
+
+    async def drop(self, name: str, digests: Sequence[str]) -> None:
+        await self.propose([DropCopies(name, tuple(digests))])
+
+    def note(self, ref: BlobRef, *holders: str) -> None:
+        """Record that exactly these nodes have a blob."""
+        state = self.world.state
+        state.put_blob(BlobRecord(ref, holders, state.cluster_time_ms))
+
+    def record(self, digest: str) -> BlobRecord | None:
+        return self.older[digest] if digest in self.older else self.world.state.blob(digest)
+
+    async def latest_record(self, digest: str) -> BlobRecord | None:
+        self.older.clear()
+        return self.record(digest)
+
+    def voters(self) -> list[str]:
+        return blob_replication.remaining_voters(self.world.state)
+
+    def next_voters(self) -> list[str]:
+        return blob_replication.next_voters(self.world.state)
+
+    def members(self) -> list[str]:
+        return [member.name for member in self.world.state.members]
+
+    def elect(self, *voters: str, **successors: str) -> None:
+        """Set the voters, and the learners that will replace some: ``n4="n1"``. The store id of n4 is 4."""
+        self.world.state.members = (
+            *(MemberRecord(name, int(name[1:]), name, Standing.VOTER) for name in voters),
+            *(
+                MemberRecord(name, int(name[1:]), name, Standing.LEARNER, True, int(old[1:]))
+                for name, old in successors.items()
+            ),
+        )
+
+    def is_up(self, node: str) -> bool:
+        return node not in self.down
+
+
+class FakeMember:
+    """The parts of a ``MemberContext`` that the duties for blobs use. It is also its own ``node``.
+
+    Attributes:
+        state: what this member has applied. A test can replace it, to let the member lag.
+    """
+
+    def __init__(self, name: str, network: FakeNetwork, directory: FakeDirectory, *, is_leader: bool) -> None:
+        self.local = SimpleNamespace(name=name)
+        self.blobs = network.blobs(name, directory)
+        self.state: State = directory.world.state
+        self.cluster_clock = SimpleNamespace(now_ms=lambda: directory.world.now_ms)
+        self.node = self.client = self
+        self.is_leader = is_leader
+        self.propose = directory.propose
+
+    async def hand_off_output(self, *_: object, **__: object) -> int:
+        return 0
+
+    def as_member(self) -> MemberContext:
+        return cast("MemberContext", self)
+
+
+class FakeSmallBlobs(ClusterBlobs):
+    """Stores and reads blobs in memory, which all nodes of a test share."""
+
+    def __init__(self) -> None:
+        self.blobs: dict[str, bytes] = {}
+        self.refusal: RaftdError | None = None
+
+    async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
+        await asyncio.sleep(0)
+        if self.refusal is not None:
+            raise self.refusal
+        refs = []
+        for blob in contents:
+            refs.append(compute_ref(blob))
+            self.blobs[refs[-1].digest] = blob
+        return refs, ("n1", "n2")
+
+    async def read(self, digests: Collection[str]) -> dict[str, bytes]:
+        return {digest: self.blobs[digest] for digest in digests if digest in self.blobs}

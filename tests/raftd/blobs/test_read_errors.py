@@ -1,0 +1,209 @@
+"""A read error never deletes a replica. The replica stops counting until it can be verified again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.download import open_offline
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.errors import BlobNotFound, DiskFull, InvalidChange, StorageError
+from raftd.leader.blob_repair import RepairPass
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
+from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.scheduler.state.commands import ForgetBlobs
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold, local_blobs
+from tests.support.read_errors import fail_stat
+
+NAMES = ("n1", "n2", "n3")
+LARGE = b"tile" + bytes(SMALL_BLOB_BYTES)
+
+any_size = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "large"])
+
+
+class Cluster:
+    """Three voters, of which n1 is the leader, and one blob to which no task or name refers."""
+
+    def __init__(self, path: Path, data: bytes) -> None:
+        self.data = data
+        self.digest = compute_ref(data).digest
+        self.network = FakeNetwork(path, NAMES)
+        self.directory = FakeDirectory(NAMES)
+
+    def member(self, name: str) -> FakeMember:
+        return FakeMember(name, self.network, self.directory, is_leader=name == "n1")
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        record = self.directory.record(self.digest)
+        assert record is not None
+        return record.holders
+
+    async def store(self, *holders: str) -> None:
+        for name in holders:
+            await hold(self.network.nodes[name], self.data)
+        self.directory.note(compute_ref(self.data), *holders)
+
+    async def clean(self) -> None:
+        """Scrub and collect garbage on all nodes, without any grace period."""
+
+        async def barrier() -> None:
+            pass
+
+        for name in NAMES:
+            cleanup = BlobGarbageCollector(
+                self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0
+            )
+            for _ in range(3):
+                await cleanup.collect()
+                await cleanup.delete_files()
+                await cleanup.restore_missing()
+
+    async def repair(self) -> None:
+        leader = self.member("n1").as_member()
+        await RepairPass(leader, NAMES, 2, {}).run(leader.state.blobs.values())
+
+
+def files(path: Path) -> list[Path]:
+    return [file for file in path.rglob("*") if file.is_file()]
+
+
+@any_size
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_lost_blob_returns_when_its_replicas_are_readable_again(
+    tmp_path: Path, data: bytes, restarts: bool
+) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n2", "n3")
+    cluster.network.unreadable = {"n2", "n3"}
+    await cluster.clean()
+    if restarts:
+        for name in NAMES:
+            cluster.network.start(name)
+        await cluster.clean()
+    await cluster.repair()
+    assert set(cluster.holders) == set()
+    cluster.network.unreadable.clear()
+    await cluster.clean()
+    await cluster.repair()
+    assert len(cluster.holders) == 2
+    assert (await cluster.member("n1").blobs.fetch(cluster.digest)).read_bytes() == data
+
+
+@any_size
+async def test_an_unreadable_replica_is_deleted_only_after_the_repair(tmp_path: Path, data: bytes) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n2", "n3")
+    cluster.network.unreadable = {"n3"}
+    await cluster.clean()
+    assert files(tmp_path / "n3")
+    await cluster.repair()
+    assert cluster.holders == ("n1", "n2")
+    await cluster.clean()
+    assert not files(tmp_path / "n3")
+
+
+@any_size
+async def test_an_unreadable_replica_of_a_removed_blob_is_deleted(tmp_path: Path, data: bytes) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n3")
+    cluster.network.unreadable = {"n3"}
+    await cluster.clean()
+    await cluster.directory.propose([ForgetBlobs((cluster.digest,), at_once=True)])
+    await cluster.clean()
+    assert not files(tmp_path)
+
+
+@any_size
+@pytest.mark.parametrize("reader", ["n1", "n3"])
+async def test_the_next_read_retries_an_unreadable_replica(tmp_path: Path, data: bytes, reader: str) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n3")
+    blobs = cluster.member(reader).blobs
+    cluster.network.unreadable = {"n3"}
+    with pytest.raises(BlobNotFound):
+        await blobs.fetch(cluster.digest)
+    with pytest.raises(BlobNotFound):
+        await blobs.renew_on("n3", [compute_ref(data)])
+    cluster.network.unreadable.clear()
+    assert (await blobs.fetch(cluster.digest)).read_bytes() == data
+
+
+@any_size
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
+    tmp_path: Path, data: bytes, restarts: bool
+) -> None:
+    cluster = Cluster(tmp_path, data)
+    await cluster.store("n3")
+    cluster.network.unreadable = {"n3"}
+    if restarts:
+        cluster.network.start("n3")
+    departures = Decommissioner(cluster.member("n1").as_member(), interval_s=0)
+    with pytest.raises(InvalidChange, match=cluster.digest[:12]):
+        await departures.check("n3", "", None)
+    cluster.network.unreadable.clear()
+    await cluster.clean()
+    assert await departures.check("n3", "", None) == DecommissionProgress(True, 0)
+    assert cluster.network.holders(data) == set(NAMES)
+
+
+def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Path) -> None:
+    fails = False
+    disk = local_blobs(tmp_path, is_unreadable=lambda: fails, free_bytes=lambda _: 0 if fails else 2**40).disk
+    digest = disk.put(LARGE).digest
+    with disk.open(digest) as download:
+        fails = True
+        with pytest.raises(BlobNotFound):
+            download.read()
+    assert disk.stat(digest) is None
+    with pytest.raises(DiskFull):
+        disk.put(b"more")
+    fails = False
+    assert disk.path(digest).read_bytes() == LARGE
+
+
+@any_size
+async def test_a_replica_that_cannot_be_opened_is_unreadable(tmp_path: Path, data: bytes) -> None:
+    local = local_blobs(tmp_path)
+    digest = (await hold(local, data)).digest
+    [file] = files(tmp_path)
+    moved = file.rename(tmp_path / "moved")
+    file.symlink_to(file)
+    await local.scrub_next()
+    await local.delete([])
+    assert local.stat(digest) is None
+    moved.replace(file)
+    await local.scrub_next()
+    assert local.stat(digest) is not None
+
+
+def test_a_failed_stat_at_startup_deletes_nothing(tmp_path: Path) -> None:
+    digest = DiskBlobs(tmp_path).put(LARGE).digest
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        fail_stat(monkeypatch, digest)
+        with pytest.raises(StorageError):
+            DiskBlobs(tmp_path)
+    assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE
+
+
+@pytest.mark.parametrize("is_unreadable", [False, True])
+def test_intact_files_that_0_4_0_quarantined_are_recovered(tmp_path: Path, is_unreadable: bool) -> None:
+    intact, corrupt = compute_ref(LARGE).digest, compute_ref(b"right").digest
+    (tmp_path / "quarantine").mkdir()
+    (tmp_path / "quarantine" / intact).write_bytes(LARGE)
+    (tmp_path / "quarantine" / corrupt).write_bytes(b"wrong")
+    assert open_offline(tmp_path, intact) is not None
+    local_blobs(tmp_path, is_unreadable=lambda: is_unreadable)
+    assert len(files(tmp_path)) == (2 if is_unreadable else 1)
+    assert DiskBlobs(tmp_path).path(intact) == tmp_path / "pinned" / intact
+
+
+@pytest.mark.parametrize("pinned", [False, True])
+def test_a_quarantined_file_does_not_overwrite_its_replacement(tmp_path: Path, pinned: bool) -> None:
+    digest = DiskBlobs(tmp_path).put(LARGE, pinned=pinned).digest
+    (tmp_path / "quarantine" / digest).write_bytes(b"wrong")
+    local_blobs(tmp_path, is_unreadable=lambda: True)
+    assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE

@@ -1,0 +1,190 @@
+"""Tests of encoded snapshots: equal states after decoding, parts of limited size, and detection of damage."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.errors import StorageError, UnknownFormat
+from raftd.scheduler.state.commands import SetPriority
+from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.model import (
+    MAX_REASON_CHARS,
+    ArraySpec,
+    Attempt,
+    AttemptOutcome,
+    BlobRef,
+    FencingToken,
+    Settings,
+    TaskSpec,
+    encode,
+)
+from raftd.scheduler.state.replicated import State
+from tests.raftd.codec.test_entries import golden
+from tests.raftd.scheduler import invariants
+from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, submission
+
+CRASHED = Attempt(
+    1, "n1", 0, 1, FencingToken(1, 1), 1, outcome=AttemptOutcome.CRASHED, reason="x" * MAX_REASON_CHARS
+)
+
+
+def busy_world() -> SchedulerWorld:
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=Settings(max_queue=12_345, crash_limit=4))
+    job = world.submit_array(6, max_failures=3, retries=1)
+    world.run(job.task_ids[0])
+    world.run(job.task_ids[1], AttemptOutcome.FAILED)
+    blob_task = world.submit("render-tile", priority=4)
+    world.occupy(blob_task, "n2")
+    world.end(blob_task, result=BlobRef("ab" * 32, 9), holders=("n1", "n2"))
+    inline_task = world.submit(priority=-4)
+    world.occupy(inline_task, "n2")
+    world.end(inline_task, result=b"")
+    world.occupy(job.task_ids[2], "n1", 1)
+    world.cancel(job.task_ids[2])
+    world.submit(run_timeout_ms=5)
+    world.lose("n3")
+    return world
+
+
+def test_a_state_is_decoded_unchanged() -> None:
+    world = busy_world()
+    state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    invariants.check(state)
+    assert invariants.state_hash(state) == invariants.state_hash(world.state)
+    assert state.freeze() == world.state.freeze()
+    assert state.genesis == GENESIS
+    assert state.settings.max_queue == 12_345
+    assert state.requests.get("request-1") == world.state.requests.get("request-1")
+
+
+def test_an_empty_state_is_decoded_unchanged() -> None:
+    assert decode_snapshot(encode_snapshot(State().freeze())).freeze() == State().freeze()
+
+
+MEMBERS = st.builds(
+    MemberRecord,
+    st.text(max_size=70),
+    st.integers(1, (1 << 64) - 1),
+    st.text(max_size=70),
+    st.sampled_from(Standing),
+    st.booleans(),
+    st.integers(0, (1 << 64) - 1),
+)
+
+
+@given(st.lists(MEMBERS, max_size=9), st.frozensets(st.integers(1, (1 << 64) - 1), max_size=9))
+def test_members_and_removed_stores_are_decoded_in_order(
+    members: list[MemberRecord], removed: frozenset[int]
+) -> None:
+    state = State()
+    state.members, state.removed_stores = tuple(members), removed
+    written = list(encode_snapshot(state.freeze()))
+    again = decode_snapshot(written)
+    assert (again.members, again.removed_stores) == (tuple(members), removed)
+    assert invariants.state_hash(again) == invariants.state_hash(state)
+    assert list(encode_snapshot(again.freeze())) == written
+
+
+def frame(value: object) -> bytes:
+    data = encode(value)
+    return len(data).to_bytes(4, "big") + data
+
+
+def test_a_value_of_a_later_version_raises_an_error() -> None:
+    slices = list(encode_snapshot(busy_world().state.freeze()))
+    head = msgspec.msgpack.decode(slices[1][4:])
+    members = head[0][6]
+    members[0][3] = 9
+    with pytest.raises(StorageError, match="Invalid enum value 9"):
+        decode_snapshot([slices[0], frame(head), *slices[2:]])
+
+
+@given(st.integers(1, 400))
+def test_the_parts_can_be_cut_at_any_byte(size: int) -> None:
+    world = busy_world()
+    whole = b"".join(encode_snapshot(world.state.freeze()))
+    parts = [whole[start : start + size] for start in range(0, len(whole), size)]
+    assert invariants.state_hash(decode_snapshot(parts)) == invariants.state_hash(world.state)
+
+
+def test_equal_states_have_equal_bytes() -> None:
+    """Nodes compare digests of these bytes, so the bytes must not depend on which tasks share a spec object."""
+    world = SchedulerWorld(["n1"], slots=2)
+    task_ids = [world.submit(), world.submit()]
+    for slot, task_id in enumerate(task_ids):
+        world.occupy(task_id, "n1", slot)
+    world.apply(*[SetPriority(3, task_id) for task_id in task_ids])  # now both have the same spec object
+    restored = SchedulerWorld()
+    restored.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    for replica in (world, restored):
+        for task_id in task_ids:
+            replica.end(task_id, result=b"r" * 4_000)
+    assert list(encode_snapshot(restored.state.freeze())) == list(encode_snapshot(world.state.freeze()))
+
+
+def test_shared_specs_are_stored_once() -> None:
+    world = SchedulerWorld(["n1"])
+    spec = TaskSpec("noop", payload=b"p" * 100_000)
+    job = world.accept(submission("job", spec, ArraySpec(0, 999)))
+    slices = list(encode_snapshot(world.state.freeze()))
+    assert sum(map(len, slices)) < 250_000
+    state = decode_snapshot(slices)
+    assert len({id(state.tasks[task_id].spec) for task_id in job.task_ids}) == 1
+
+
+def test_the_size_of_slices_is_limited() -> None:
+    world = SchedulerWorld(["n1"])
+    for part in range(3):
+        world.accept(submission(f"job-{part}", TaskSpec("noop"), ArraySpec(0, 999)))
+    for number in range(20):
+        world.accept(submission(f"big-{number}", TaskSpec("noop", payload=bytes(200_000))))
+    # Tasks with many attempts, long reasons and large inline results.
+    for task in list(world.state.tasks.values())[:1_000]:
+        world.state.tasks.put(task.id, replace(task, attempts=(CRASHED,) * 20, result=bytes(4_096)))
+    tasks = 0
+    _, *slices = encode_snapshot(world.state.freeze())
+    for piece in slices:
+        assert len(piece) < 600_000
+        tasks += len(msgspec.msgpack.decode(piece[4:])[4])
+    assert tasks == 3_020
+
+
+def whole_snapshot() -> bytes:
+    return b"".join(encode_snapshot(busy_world().state.freeze()))
+
+
+@pytest.mark.parametrize("missing", [1, 3, 20, 100])
+def test_an_incomplete_snapshot_is_detected(missing: int) -> None:
+    with pytest.raises(StorageError):
+        decode_snapshot([whole_snapshot()[:-missing]])
+
+
+def test_a_missing_or_additional_slice_is_detected() -> None:
+    slices = list(encode_snapshot(busy_world().state.freeze()))
+    for kept in (slices[1:], slices[:-1], [slices[0], *slices[2:]], slices * 2, []):
+        with pytest.raises(StorageError):
+            decode_snapshot(kept)
+
+
+def test_invalid_data_is_a_damaged_snapshot() -> None:
+    for data in (b"\x00\x00\x00\x02\xff\xff", b"\xff\xff\xff\xff\x00", b"\x00"):
+        with pytest.raises(StorageError):
+            decode_snapshot([data])
+
+
+def test_a_later_snapshot_format_raises_an_error() -> None:
+    with pytest.raises(UnknownFormat, match=r"a snapshot has format \d+ of raftd 12\.3\.4; this is raftd 0"):
+        decode_snapshot([frame((FORMAT + 1, "12.3.4")), frame("something else")])
+
+
+@pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
+def test_snapshots_of_older_builds_are_readable(number: int) -> None:
+    expected = busy_world().state
+    expected.format = number
+    state = decode_snapshot([golden(f"snapshot-{number}", b"".join(encode_snapshot(expected.freeze())))])
+    invariants.check(state)
+    assert invariants.state_hash(state) == invariants.state_hash(expected)

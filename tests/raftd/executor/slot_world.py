@@ -1,0 +1,384 @@
+"""The slots of a node in memory: a ``SlotCore``, and slot processes that do only what a test tells them.
+
+Tests of the core use ``SlotWorld``. The simulator (``tests.verification.sim``) uses ``FakeProcess`` and ``check_agreement`` with the
+real pool.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
+from functools import partial
+
+from raftd.executor.slot_core import SlotCore, SlotPort
+from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
+from raftd.slot.frames import EndReport, Frame, ProcessExited, RunRequest
+from tests.raftd.executor.fakes import assignment, token
+
+GRACE_MS = 1_000
+LEASE_MS = 6_000
+START_MS = 1_000_000
+
+
+class FakeProcess:
+    """The process of a slot, and everything that runs below it.
+
+    Attributes:
+        queue: the requests that it has not taken. raftd can take them back.
+        running: the request that it has taken and whose attempt has not ended.
+        is_dead: whether everything has ended. raftd can still read the frames, and take back the queue.
+        is_blocked: whether it waits for ``Continue`` before it takes the next request.
+        frames: what it has sent and raftd has not handled.
+    """
+
+    def __init__(self) -> None:
+        self.queue: deque[RunRequest] = deque()
+        self.running: RunRequest | None = None
+        self.is_dead = False
+        self.is_blocked = False
+        self.frames: list[Frame] = []
+        self._crashed: RunRequest | None = None  # its attempt has crashed, and raftd has not handled that
+
+    def take(self, now_ms: int) -> RunRequest | None:
+        """Begin the next attempt, if the process is free and there is one; return its request."""
+        while self.queue and self.running is None and not self.is_blocked and not self.is_dead:
+            request = self.queue.popleft()
+            if now_ms < request.deadline_ms:
+                self.running = request
+                return request
+            self.frames.append(EndReport(request.token, "not_started", reason="the lease has expired"))
+        return None
+
+    def end(self, report: EndReport) -> None:
+        """End the running attempt with this report."""
+        self.running = None
+        self.is_blocked = report.has_output
+        self.frames.append(report)
+
+    def crash(self, status: int | None = 9) -> None:
+        """End the process that takes the attempts, and the attempt that it runs. The slot's own process lives."""
+        self._crashed, self.running = self.running, None
+        self.is_blocked = True
+        self.frames.append(ProcessExited(status))
+
+    def die(self) -> None:
+        """End everything."""
+        self._crashed, self.running = self._crashed or self.running, None
+        self.is_dead = True
+
+    def drain_queue(self, meanwhile: Callable[[], object]) -> frozenset[str]:
+        """Remove all requests from the queue, and return their tokens. After each of them, call ``meanwhile``.
+
+        The process can take a request while raftd takes back the others.
+        """
+        tokens = set()
+        while self.queue:
+            tokens.add(self.queue.popleft().token)
+            meanwhile()
+        return frozenset(tokens)
+
+    def proceed(self) -> None:
+        """Handle a ``Continue``."""
+        self._crashed = None
+        self.is_blocked = False
+
+    def tokens(self) -> list[str]:
+        """Return the attempts whose end raftd has not handled, in the order in which they begin."""
+        ended = [frame.token for frame in self.frames if isinstance(frame, EndReport)]
+        begun = self._crashed or self.running
+        return [*ended, *([] if begun is None else [begun.token]), *(request.token for request in self.queue)]
+
+
+def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
+    """Check that no attempt is forgotten, and that raftd and the slots agree on where each attempt is.
+
+    Call this only between two events.
+    """
+    placed: list[AttemptState] = []
+    for slot in core._slots:
+        process = processes.get(slot.index)
+        sent = [attempt.token_str for attempt in slot.sent]
+        assert sent == ([] if process is None else process.tokens()), (
+            f"slot {slot.index}: raftd has sent {sent}"
+        )
+        assert all(attempt.phase is Phase.SENT for attempt in slot.sent)
+        assert all(attempt.phase is Phase.UNSENT for attempt in slot.unsent)
+        assert not slot.has_lease or len(sent) <= 1, f"slot {slot.index} has the lease of one of {sent}"
+        placed += [*slot.sent, *slot.unsent]
+        if (
+            slot.process is SlotProcessState.READY
+            and slot.unsent
+            and now_ms < core.deadline_ms
+            and not core._closed
+        ):
+            assert slot.sent, f"slot {slot.index} is idle, but raftd sends nothing"
+    off_slot = [one for one in core._attempts.values() if one.phase in (Phase.INTERRUPTED, Phase.STORING)]
+    assert {*placed, *off_slot} == set(core._attempts.values())
+    for attempt in core._attempts.values():
+        if attempt.stop_outcome is not None or attempt.phase is Phase.INTERRUPTED:
+            slot = core._slots[attempt.assignment.slot]
+            will_end = (
+                attempt.cancel_timer or slot.process is SlotProcessState.DYING or attempt is not slot.sent[-1]
+            )
+            assert will_end, f"nothing ends the stop of {attempt.token_str}"
+
+
+class SlotWorld:
+    """The slots of a node. Attempts are named by the counters of their tokens.
+
+    Args:
+        slots: the number of slots.
+        queue_size: how many requests fit into the queue of a slot.
+
+    Attributes:
+        processes: the process of each slot that has one.
+        ended: the reported ends.
+        could_wait: the attempts whose report can wait for a moment.
+        storing: the attempts whose results are being stored.
+        asked: what raftd has asked of the supervisor and the slots, in order.
+        meanwhile: is called with a slot's index after each request that raftd takes back.
+    """
+
+    def __init__(self, slots: int = 1, queue_size: int = 1_000) -> None:
+        self.now_ms = START_MS
+        self._port = RecordingPort(self, queue_size)
+        self.core = SlotCore(self._port, "n1", slots, ("noop",), GRACE_MS)
+        self.processes: dict[int, FakeProcess] = {}
+        self.ended: dict[int, AttemptEnded] = {}
+        self.could_wait: list[int] = []
+        self.storing: list[int] = []
+        self.asked: list[str] = []
+        self.meanwhile: Callable[[int], object] = lambda slot: None
+        self._open_waits: defaultdict[int, list[ExitStack]] = defaultdict(list)
+        for slot in range(slots):
+            self.start_process(slot)
+        self.renew()
+
+    def outcomes(self) -> dict[int, AttemptOutcome]:
+        """Return the outcome of each attempt whose end was reported, in the order of the reports."""
+        return {counter: end.outcome for counter, end in self.ended.items()}
+
+    # --- the leader -------------------------------------------------------------------------------------------------
+
+    def renew(self, lease_ms: int = LEASE_MS, **attempts_ms: int) -> None:
+        """Renew the lease, and give attempts leases of their own: ``t3=20_000``."""
+        leases = {token(int(name[1:])): self.now_ms + own_ms for name, own_ms in attempts_ms.items()}
+        self.core.set_deadline(self.now_ms + lease_ms, leases)
+        self.check()
+
+    def assign(self, *counters: int, slot: int = 0, run_timeout_ms: int = 0) -> None:
+        """Assign attempts to a slot."""
+        for counter in counters:
+            self.start(assignment(counter, slot=slot, run_timeout_ms=run_timeout_ms))
+
+    def start(self, one: Assignment) -> None:
+        """Assign an attempt."""
+        self.core.assign(one)
+        self.check()
+
+    def stop(self, counter: int, reason: StopReason = StopReason.CANCELLED) -> None:
+        """Stop an attempt."""
+        self.core.stop(token(counter), reason)
+        self.check()
+
+    def discard(self, *counters: int) -> None:
+        """Discard attempts."""
+        self.core.discard([token(counter) for counter in counters])
+        self.check()
+
+    # --- the slots --------------------------------------------------------------------------------------------------
+
+    def begin(self, slot: int = 0) -> int:
+        """Let a slot begin its next attempt, and return the attempt; 0 if there is none."""
+        request = self.processes[slot].take(self.now_ms)
+        return 0 if request is None else request.task_id
+
+    def end(self, slot: int = 0, **report: object) -> None:
+        """End the running attempt of a slot with this report, which raftd does not read yet."""
+        running = self.processes[slot].running
+        assert running is not None
+        values: dict[str, object] = {
+            "outcome": "succeeded",
+            "started_at_ms": self.now_ms,
+            "ended_at_ms": self.now_ms,
+        }
+        self.processes[slot].end(EndReport(running.token, **(values | report)))  # type: ignore[arg-type]  # the test chooses them
+
+    def read(self, slot: int = 0) -> None:
+        """Let raftd handle what a slot has sent."""
+        process = self.processes[slot]
+        while process.frames:
+            frame = process.frames.pop(0)
+            if isinstance(frame, EndReport):
+                assert self.core.on_report(slot, frame)
+            else:
+                self.core.on_crash(slot, AttemptOutcome.CRASHED, "crashed")
+            self.check()
+
+    def run_one(self, slot: int = 0) -> bool:
+        """Let a slot run one attempt to its end, and let raftd read the report; return whether there was one."""
+        self.begin(slot)
+        is_running = self.processes[slot].running is not None
+        if is_running:
+            self.end(slot)
+        self.read(slot)
+        return is_running
+
+    def run(self, slot: int = 0) -> None:
+        """Let a slot run all its attempts."""
+        while self.run_one(slot):
+            continue
+
+    def go_on(self, slot: int = 0) -> None:
+        """End the running attempt of a slot and begin the next one. raftd does not notice that yet."""
+        if self.processes[slot].running is not None:
+            self.end(slot)
+        self.begin(slot)
+
+    def crash(self, slot: int = 0) -> None:
+        """End the interpreter of a slot, and the attempt that runs in it."""
+        self.processes[slot].crash()
+
+    def queue(self, slot: int = 0) -> list[int]:
+        """Return the attempts in the queue of a slot's process."""
+        return [request.task_id for request in self.processes[slot].queue]
+
+    def start_process(self, slot: int = 0) -> None:
+        """Start a process for a slot."""
+        self.processes[slot] = FakeProcess()
+        self.core.on_slot_ready(slot)
+        self.check()
+
+    def exit(self, slot: int = 0, outcome: AttemptOutcome = AttemptOutcome.CRASHED) -> None:
+        """End the process of a slot, and tell raftd."""
+        self.processes[slot].die()
+        self.read(slot)
+        self.core.on_slot_exited(slot, outcome, "the process has ended")
+        del self.processes[slot]
+        self.check()
+
+    # --- raftd ------------------------------------------------------------------------------------------------------
+
+    def shut_down(self, why: str, limit_ms: int | None = None) -> None:
+        """Shut the node down."""
+        self.core.shut_down(why, limit_ms)
+        self.check()
+
+    def fail(self, counter: int, why: str) -> None:
+        """Let an attempt fail, because it has broken a rule of the node."""
+        self.core.fail(self.core._attempts[token(counter)], why)
+        self.check()
+
+    def signal(self, counter: int, number: int) -> None:
+        """Send a signal to the program of an attempt."""
+        self.core.signal(token(counter), number)
+        self.check()
+
+    def begin_waiting(self, counter: int) -> None:
+        """Let an attempt wait for other tasks."""
+        wait = ExitStack()
+        wait.enter_context(self.core.declare_waiting(token(counter)))
+        self._open_waits[counter].append(wait)
+        self.check()
+
+    def end_waiting(self, counter: int) -> None:
+        """End a wait of an attempt."""
+        self._open_waits[counter].pop().close()
+
+    def stored(self, counter: int, stored: BlobRef | str) -> None:
+        """End the storing of a result."""
+        self.storing.remove(counter)
+        self.core.on_stored(self.core._attempts[token(counter)], stored)
+        self.check()
+
+    def wait(self, for_ms: int) -> None:
+        """Let time pass, and let the timers fire."""
+        until_ms, timers = self.now_ms + for_ms, self._port.timers
+        while timers and min(timers.values()) <= until_ms:
+            timer = min(timers, key=timers.__getitem__)
+            self.now_ms = timers.pop(timer)
+            timer()
+            self.check()
+        self.now_ms = until_ms
+
+    def check(self) -> None:
+        """Check that raftd and the slots agree."""
+        check_agreement(self.core, self.processes, self.now_ms)
+
+    def ask(self, what: str, number: int) -> None:
+        """Record what raftd asks of the supervisor or a slot."""
+        self.asked.append(f"{what} {number}")
+
+
+class RecordingPort(SlotPort):
+    """The port of a ``SlotWorld``: it works on the world's processes, and records what the core asks for."""
+
+    def __init__(self, world: SlotWorld, queue_size: int) -> None:
+        self.timers: dict[Callable[[], None], int] = {}  # when each callback is due
+        self._world = world
+        self._queue_size = queue_size
+
+    def now_ms(self) -> int:
+        return self._world.now_ms
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        timer = partial(callback)  # another object for each timer
+        self.timers[timer] = self.now_ms() + delay_ms
+        return partial(self.timers.__delitem__, timer)
+
+    def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
+        assert self.now_ms() < deadline_ms, "nothing is sent without a valid lease"
+        one = attempt.assignment
+        queue = self._world.processes[one.slot].queue
+        if len(queue) == self._queue_size:
+            return False
+        queue.append(
+            RunRequest(one.task_id, 1, attempt.token_str, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
+        )
+        return True
+
+    def drain_queue(self, slot: int) -> Collection[str]:
+        return self._world.processes[slot].drain_queue(lambda: self._world.meanwhile(slot))
+
+    def stop(self, attempt: AttemptState) -> None:
+        self._world.ask("stop", attempt.assignment.task_id)
+
+    def signal(self, attempt: AttemptState, number: int) -> None:
+        self._world.ask(f"signal {number} for", attempt.assignment.task_id)
+
+    def kill(self, slot: int) -> None:
+        self._world.ask("kill slot", slot)
+
+    def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        self._world.ask(f"lease slot {slot} until", max(0, deadline_ms - START_MS))
+
+    def continue_slot(self, slot: int) -> None:
+        self._world.processes[slot].proceed()
+
+    def set_added(self, slot: int, enabled: bool) -> None:
+        self._world.ask("add slot" if enabled else "remove slot", slot)
+
+    def capture_output(self, attempt: AttemptState) -> None:
+        """Do nothing: these attempts have no output."""
+
+    def store_result(self, attempt: AttemptState, path: bytes) -> None:
+        self._world.storing.append(attempt.assignment.task_id)
+
+    def remove_result(self, path: bytes) -> None:
+        self._world.asked.append(f"remove {path.decode()}")
+
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+        world, counter = self._world, attempt.assignment.task_id
+        if counter in world.storing:
+            world.storing.remove(counter)
+        if ended is not None:
+            assert counter not in world.ended, "an attempt ends once"
+            world.ended[counter] = ended
+            if can_defer:
+                world.could_wait.append(counter)
+
+    def report_waiting(self) -> None:
+        self._world.asked.append("report waiting")

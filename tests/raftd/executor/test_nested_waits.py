@@ -1,0 +1,54 @@
+"""Attempts that wait for other tasks, and the slots that are added so that those tasks can run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import StaleToken
+from raftd.executor import slot_core
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.slot.syscalls import process_table
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.test_slot_pool import running_on_slot, slot_pid
+from tests.support import eventually
+
+
+def said(rig: Rig) -> list[list[int]]:
+    """For each message in which the executor listed waiting attempts, return the numbers of these attempts."""
+    return [[one.counter for one in up.waiting.attempts] for up in rig.leader.heard if up.waiting is not None]
+
+
+async def test_another_attempt_runs_while_one_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot_core, "IDLE_TIMEOUT_MS", 100)
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"), assignment(2))
+        await running_on_slot(rig, 1)
+        with rig.executor.slots.declare_waiting(token(1)):
+            assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.WITHDRAWN
+            await eventually(lambda: said(rig)[-1] == [1], WAIT_S, "the leader knows that 1 waits")
+            assert (await rig.run(assignment(3))).outcome is AttemptOutcome.WITHDRAWN, "it would wait for 1"
+            rig.leader.start(assignment(4, "sleep", "1000", slot=1))
+            await running_on_slot(rig, 4)
+            assert rig.executor.slots.slots_ready == 1, "added slots do not count"
+            pid = slot_pid(rig, 1)
+            rig.leader.stop(token(4))
+            await rig.leader.end_of(token(4))
+        await eventually(lambda: said(rig)[-1] == [], WAIT_S, "the leader knows that 1 goes on")
+        await eventually(lambda: pid not in process_table(), WAIT_S, "the added process ends")
+        assert (await rig.run(assignment(5, slot=1))).outcome is AttemptOutcome.SUCCEEDED, "it starts again"
+        rig.leader.stop(token(1))
+
+
+async def test_a_waiting_attempt_that_ends_does_not_wait_any_more(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"))
+        await running_on_slot(rig, 1)
+        with rig.executor.slots.declare_waiting(token(1)):
+            await eventually(lambda: said(rig)[-1] == [1], WAIT_S, "the leader knows that 1 waits")
+            rig.leader.stop(token(1))
+            await rig.leader.end_of(token(1))
+            await eventually(lambda: said(rig)[-1] == [], WAIT_S, "the leader knows that 1 has ended")
+        with pytest.raises(StaleToken), rig.executor.slots.declare_waiting(token(1)):
+            pass

@@ -1,0 +1,63 @@
+"""Lack of memory: the kernel kills tasks and not raftd, and users learn why their task was killed."""
+
+from pathlib import Path
+
+import pytest
+
+from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.slot import syscalls
+from tests.raftd.executor.fakes import FakeClock, Rig, assignment
+
+OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
+
+
+class OomKiller:
+    """A fake of the kernel's count of kills for lack of memory."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.kills = 7
+        monkeypatch.setattr(syscalls, "count_oom_kills", lambda: self.kills)
+
+
+@pytest.fixture
+def oom(monkeypatch: pytest.MonkeyPatch) -> OomKiller:
+    return OomKiller(monkeypatch)
+
+
+async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as one:
+        end = await one.run(assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
+        assert isinstance(end.result, bytes)
+        assert int(end.result) == min(OWN_SCORE + 500, 1_000)
+
+
+async def test_reason_names_the_lack_of_memory(tmp_path: Path, oom: OomKiller) -> None:
+    async with Rig(tmp_path) as one:
+        killed = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
+        for counter, body in enumerate(killed, 1):
+            end = await one.run(assignment(counter, "shell", "sh", "-c", body))
+            assert "memory" not in end.reason, "the kernel has killed nothing"
+        oom.kills += 3
+        for counter, body in enumerate(killed, 3):
+            end = await one.run(assignment(counter, "shell", "sh", "-c", body))
+            assert end.outcome is AttemptOutcome.FAILED
+            assert end.reason.startswith("killed for lack of memory: ")
+        end = await one.run(assignment(5, "shell", "sh", "-c", "echo a process of the pool died >&2; exit 1"))
+        assert end.reason.startswith("exit status 1: a process of the pool died (the kernel has just killed")
+        end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
+        assert end.reason.startswith("exit status 1: "), "the words of a program do not count"
+
+
+def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
+    clock = FakeClock()
+    memory = OomMonitor(clock)
+    assert not memory.killed_recently()
+    oom.kills += 1
+    assert memory.killed_recently()
+    clock.now_ms += OOM_WINDOW_MS
+    assert not memory.killed_recently()
+
+
+def test_kernel_count_can_be_read() -> None:
+    assert syscalls.count_oom_kills() >= 0

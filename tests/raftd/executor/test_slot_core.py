@@ -1,0 +1,610 @@
+"""What a node decides about the attempts in its slots: scenarios with a ``SlotCore`` and slots in memory."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.errors import StaleToken, TooManyWaiting
+from raftd.executor.slot_core import IDLE_TIMEOUT_MS, RESUME_DEBOUNCE_MS, SIGTERM_WAIT_MS, TERM_MARGIN_MS
+from raftd.scheduler.state.attach import MAX_WAITING, Assignment
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, StopReason
+from tests.raftd.executor.fakes import assignment, token
+from tests.raftd.executor.slot_world import GRACE_MS, LEASE_MS, SlotWorld
+
+CANCELLED = AttemptOutcome.CANCELLED
+CRASHED = AttemptOutcome.CRASHED
+FAILED = AttemptOutcome.FAILED
+LOST = AttemptOutcome.LOST
+NOT_STARTED = AttemptOutcome.NOT_STARTED
+SUCCEEDED = AttemptOutcome.SUCCEEDED
+TIMED_OUT = AttemptOutcome.TIMED_OUT
+WITHDRAWN = AttemptOutcome.WITHDRAWN
+
+KILL_AFTER_MS = GRACE_MS + TERM_MARGIN_MS
+BLOB = BlobRef("ab" * 32, 100_000)
+
+
+# --- the queue -------------------------------------------------------------------------------------------------------
+
+
+def test_a_slot_runs_its_attempts_in_order_without_asking_raftd() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3, 4)
+    world.run_one()
+    for counter in (2, 3, 4):
+        assert world.begin() == counter
+        world.end()
+    world.read()
+    assert list(world.outcomes().items()) == [(counter, SUCCEEDED) for counter in (1, 2, 3, 4)]
+
+
+def test_a_queue_that_is_full_is_refilled_when_half_of_it_is_left() -> None:
+    world = SlotWorld(queue_size=4)
+    world.assign(*range(1, 11))
+    world.run_one()
+    assert world.queue() == [2, 3, 4, 5]
+    world.run_one()
+    assert world.queue() == [3, 4, 5]
+    world.run_one()
+    assert world.queue() == [4, 5, 6, 7]
+    world.run()
+    assert len(world.ended) == 10
+
+
+def test_the_report_of_an_end_can_wait_while_more_than_half_of_the_attempts_are_left() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3, 4)
+    world.run()
+    assert world.could_wait == [1]
+
+
+def test_repeated_and_lower_tokens_are_ignored() -> None:
+    world = SlotWorld()
+    world.assign(5, 5, 4)
+    world.run()
+    world.assign(5)
+    assert world.core.is_stale(assignment(5))
+    assert list(world.ended) == [5]
+
+
+@pytest.mark.parametrize(
+    ("wrong", "reason"),
+    [
+        (assignment(1, "shell"), "node n1 does not offer tasks of kind 'shell'"),
+        (assignment(1, slot=1 + MAX_WAITING), f"node n1 has no slot {1 + MAX_WAITING}"),
+    ],
+)
+def test_an_attempt_that_the_node_cannot_run_is_not_started(wrong: Assignment, reason: str) -> None:
+    world = SlotWorld()
+    world.start(wrong)
+    assert (world.ended[1].outcome, world.ended[1].reason) == (NOT_STARTED, reason)
+
+
+# --- the lease -------------------------------------------------------------------------------------------------------
+
+
+def test_nothing_is_sent_without_a_lease() -> None:
+    world = SlotWorld()
+    world.wait(LEASE_MS)
+    world.assign(1)
+    assert world.queue() == []
+    world.renew()
+    assert world.queue() == [1]
+
+
+def test_queued_attempts_get_the_renewed_deadline() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.wait(LEASE_MS - 1)
+    world.renew()
+    assert world.queue() == [], "the requests with the old deadline were taken back"
+    world.wait(1)
+    world.end()
+    world.read()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
+
+
+def test_a_process_does_not_begin_an_attempt_after_the_lease() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.wait(LEASE_MS)
+    assert not world.begin()
+    world.read()
+    assert world.outcomes() == {1: NOT_STARTED}
+
+
+def test_discarded_attempts_are_killed_and_not_reported() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.discard(2, 3)
+    assert world.asked == ["kill slot 0"]
+    assert world.core.tokens() == frozenset()
+    may_run = [world.core.has_discarded]
+    world.exit()
+    may_run.append(world.core.has_discarded)
+    assert may_run == [True, False]
+    assert list(world.ended) == [1]
+
+
+# --- stopping --------------------------------------------------------------------------------------------------------
+
+
+def test_a_stopped_attempt_that_has_not_begun_never_begins() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.stop(3)
+    assert (world.ended[3].outcome, world.ended[3].started_at_ms) == (CANCELLED, 0)
+    assert world.asked == [], "attempt 2 is not disturbed"
+
+
+def test_an_assignment_that_is_already_stopping_never_begins() -> None:
+    world = SlotWorld()
+    world.start(assignment(1, stop=StopReason.DRAINED))
+    assert (world.ended[1].outcome, world.ended[1].started_at_ms) == (CANCELLED, 0)
+
+
+def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.stop(1, StopReason.WITHDRAWN)
+    world.stop(2, StopReason.WITHDRAWN)
+    assert world.outcomes() == {2: WITHDRAWN}
+    assert world.asked == []
+    world.stop(1)
+    assert world.asked == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
+
+
+def with_long_grace() -> SlotWorld:
+    """Return a world in which attempt 1 runs. It has a timeout of 1 s, and a grace period of 2 minutes."""
+    world = SlotWorld()
+    world.start(replace(assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
+    world.begin()
+    return world
+
+
+@pytest.mark.parametrize("reason", [StopReason.CANCELLED, StopReason.DRAINED, None])
+def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> None:
+    world = with_long_grace()
+    if reason is None:
+        world.wait(1_000)
+    else:
+        world.stop(1, reason)
+    world.wait(10_000)
+    world.stop(1, StopReason.TIMED_OUT)  # the leader asks for this, too, if the attempt still runs
+    world.wait(110_000)
+    assert world.asked == ["stop 1"]
+    world.wait(TERM_MARGIN_MS)
+    assert world.asked == ["stop 1", "kill slot 0"]
+    world.exit()
+    assert world.ended[1].reason.endswith("within the grace period of 120 s")
+    assert ("timeout" in world.ended[1].reason) == (reason is None)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stopping: bool) -> None:
+    world = with_long_grace()
+    if is_stopping:
+        world.stop(1)
+    world.shut_down("n1 is shutting down")
+    world.wait(KILL_AFTER_MS)
+    assert (world.asked, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+    world.shut_down("n1 is shutting down", GRACE_MS)
+    world.wait(KILL_AFTER_MS)
+    assert world.asked == ["stop 1", "kill slot 0"]
+
+
+def test_a_grace_period_does_not_delay_the_end_of_a_lease() -> None:
+    world = with_long_grace()
+    world.stop(1)
+    world.discard(1)
+    assert world.asked == ["stop 1", "kill slot 0"]
+
+
+def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.stop(1)
+    world.wait(KILL_AFTER_MS - 1)
+    assert world.asked == ["stop 1"]
+    world.wait(1)
+    assert world.asked == ["stop 1", "kill slot 0"]
+    world.exit()
+    assert world.ended[1].reason == "killed because it had not ended within the grace period of 1 s"
+    assert world.ended[1].measured.killed_after_grace
+    world.start_process()
+    world.run()
+    assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}
+
+
+def test_a_run_timeout_does_not_replace_the_grace_period_of_an_earlier_stop() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3, run_timeout_ms=60_000)
+    world.run_one()
+    world.begin()
+    world.go_on()
+    world.stop(3)  # it runs, but raftd has not read the report of 2
+    world.read()
+    world.wait(KILL_AFTER_MS)
+    assert world.asked == ["stop 3", "kill slot 0"]
+
+
+def test_only_the_program_that_runs_gets_a_signal() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.begin()
+    world.signal(2, 10)
+    world.signal(1, 2)
+    assert world.asked == ["signal 2 for 1"]
+    world.run()
+    world.signal(1, 2)
+    assert world.asked == ["signal 2 for 1"]
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
+
+
+def test_an_attempt_that_ends_by_itself_keeps_its_outcome() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.end(result="inline", data=b"7")
+    world.stop(1)
+    world.read()
+    assert (world.ended[1].outcome, world.ended[1].result) == (SUCCEEDED, b"7")
+
+
+def test_the_next_attempt_is_not_killed_instead_of_one_that_has_ended() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3, 4)
+    world.run_one()
+    world.begin()
+    world.meanwhile = world.go_on
+    world.stop(2)  # while raftd takes back 3, attempt 2 ends and 4 begins
+    world.wait(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
+    assert world.asked == [], "a SIGTERM would reach the handler of attempt 4"
+    world.read()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: SUCCEEDED, 3: SUCCEEDED}
+
+
+def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
+    world = SlotWorld()
+    world.assign(1, run_timeout_ms=100)
+    world.wait(40)
+    world.begin()
+    world.wait(60)
+    assert world.asked == ["stop 1"]
+    world.end(outcome="stopped")
+    world.read()
+    end = world.ended[1]
+    assert (end.outcome, end.reason) == (TIMED_OUT, "ran longer than its timeout of 0.1 s")
+    assert end.ended_at_ms - end.started_at_ms == 100, "not 60: it would seem to have been stopped too early"
+
+
+def test_an_attempt_that_has_not_begun_does_not_time_out() -> None:
+    world = SlotWorld()
+    world.assign(1, run_timeout_ms=100)
+    world.wait(100)
+    assert world.asked == []
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED}
+
+
+def test_a_timeout_begins_again_if_the_attempt_was_taken_back() -> None:
+    world = SlotWorld()
+    world.exit()
+    world.assign(1, run_timeout_ms=500)
+    world.assign(2, 3, 4)
+    world.start_process()  # raftd assumes that 1 begins now
+    world.meanwhile = world.go_on
+    world.renew()  # raftd takes back 1, the slot begins 2, raftd takes back 3, the slot begins 4
+    world.read()
+    assert world.queue() == [1, 3]
+    world.wait(499)
+    world.go_on()
+    world.wait(1)
+    assert world.asked == [], "attempt 1 has just begun"
+
+
+def test_an_attempt_that_breaks_a_rule_of_the_node_fails_however_it_ends() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.fail(1, "too much output")
+    world.end()
+    world.read()
+    assert (world.ended[1].outcome, world.ended[1].reason) == (FAILED, "too much output")
+
+
+def test_a_node_that_shuts_down_returns_all_attempts_and_accepts_no_more() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.shut_down("bye")
+    assert world.outcomes() == {2: CANCELLED}
+    world.assign(3)
+    assert (world.ended[3].outcome, world.ended[3].reason) == (NOT_STARTED, "node n1 is shutting down")
+    world.end(outcome="stopped")
+    world.read()
+    assert (world.ended[1].outcome, world.ended[1].reason) == (CANCELLED, "bye")
+    assert world.core.is_empty
+
+
+# --- leases of attempts -----------------------------------------------------------------------------------------------
+
+
+def test_a_slot_has_the_lease_of_its_attempt_only_until_it_gets_another_one() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.renew(t2=20_000)
+    assert world.asked == [], "the slot had two attempts until now"
+    world.renew(t2=20_000)
+    assert world.asked == ["lease slot 0 until 20000"]
+    world.end()
+    world.read()
+    assert world.asked[1:] == ["lease slot 0 until 0"]
+    assert world.queue() == [3]
+
+
+def test_an_attempt_that_has_not_begun_stays_when_the_lease_has_expired() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.wait(LEASE_MS)
+    world.exit(outcome=LOST)
+    world.start_process()
+    assert world.outcomes() == {1: LOST}
+    assert world.queue() == []
+    world.renew()
+    world.run()
+    assert world.outcomes() == {1: LOST, 2: SUCCEEDED}
+
+
+# --- processes that end ----------------------------------------------------------------------------------------------
+
+
+def test_only_the_attempt_that_has_begun_crashes_with_its_slot() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.exit()
+    assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED}
+    world.start_process()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
+
+
+def test_nothing_crashes_with_a_process_that_ends_between_two_attempts() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.exit()
+    world.start_process()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
+
+
+def test_an_attempt_that_has_reported_its_end_does_not_crash() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.end()
+    world.exit()
+    assert world.outcomes() == {1: SUCCEEDED}
+
+
+def test_attempts_are_lost_with_the_lease_even_if_they_were_being_stopped() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.stop(1)
+    world.exit(outcome=LOST)
+    assert world.outcomes() == {1: LOST}
+
+
+def test_a_slot_goes_on_after_the_crash_of_an_attempt() -> None:
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.crash()
+    assert not world.begin(), "the slot waits for raftd"
+    world.read()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
+
+
+def test_no_attempt_crashes_with_an_idle_interpreter() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.crash()
+    world.read()
+    world.run()
+    assert world.outcomes() == {1: SUCCEEDED}
+
+
+def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> None:
+    world = SlotWorld()
+    world.assign(*range(1, 8))
+    world.run_one()
+
+    world.meanwhile = world.go_on
+    world.stop(4, StopReason.WITHDRAWN)
+    # raftd took 2, the slot 3, raftd 4, the slot 5, raftd 6, the slot 7.
+    assert world.outcomes() == {1: SUCCEEDED, 4: WITHDRAWN}
+    world.read()
+    assert world.outcomes() == {1: SUCCEEDED, 4: WITHDRAWN, 3: SUCCEEDED, 5: SUCCEEDED}
+    world.end()
+    world.read()
+    world.run()
+    assert list(world.ended) == [1, 4, 3, 5, 7, 2, 6]
+
+
+# --- results ---------------------------------------------------------------------------------------------------------
+
+
+def test_the_slot_runs_the_next_attempt_while_a_result_is_stored() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.end(result="file", path=b"1.result")
+    world.read()
+    world.run()
+    assert world.outcomes() == {2: SUCCEEDED}
+    world.stored(1, BLOB)
+    assert world.ended[1].result == BLOB
+
+
+def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.end(result="file")
+    world.read()
+    world.stored(1, "the disk is damaged")
+    assert (world.ended[1].outcome, world.ended[1].reason) == (FAILED, "the disk is damaged")
+
+
+def test_a_stop_ends_the_storing_of_a_result() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.end(result="file")
+    world.read()
+    world.stop(1)
+    assert world.outcomes() == {1: CANCELLED}
+    assert world.storing == []
+
+
+def test_a_result_after_a_late_stop_is_stored_for_the_grace_period_at_most() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.stop(1)
+    world.end(result="file")
+    world.read()
+    world.wait(GRACE_MS - 1)
+    assert world.storing == [1]
+    world.wait(1)
+    assert world.outcomes() == {1: CANCELLED}
+
+
+def test_results_that_nobody_needs_are_removed() -> None:
+    world = SlotWorld(slots=2)
+    world.assign(1)
+    world.assign(2, slot=1)
+    world.begin(0)
+    world.begin(1)
+    world.fail(1, "too much output")
+    world.discard(2)
+    for slot in (0, 1):
+        world.end(slot, result="file", path=b"result-%d" % slot)
+        world.read(slot)
+    assert world.asked == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
+
+
+def test_a_program_that_others_have_ended_is_returned_if_the_node_shuts_down() -> None:
+    for shuts_down in (True, False):
+        world = SlotWorld()
+        world.assign(1)
+        world.begin()
+        world.end(outcome="failed", reason="killed by signal 15", sigterm=True)
+        world.read()
+        assert world.outcomes() == {}
+        if shuts_down:
+            world.shut_down("bye")
+        world.wait(SIGTERM_WAIT_MS)
+        assert world.outcomes() == {1: CANCELLED if shuts_down else FAILED}
+
+
+# --- attempts that wait for other tasks ------------------------------------------------------------------------------
+
+
+def test_nothing_stays_behind_an_attempt_that_waits() -> None:
+    world = SlotWorld()
+    world.assign(1, 2)
+    world.begin()
+    world.begin_waiting(1)
+    assert world.outcomes() == {2: WITHDRAWN}
+    world.assign(3)
+    assert world.outcomes() == {2: WITHDRAWN, 3: WITHDRAWN}
+    world.end_waiting(1)
+    world.assign(4)
+    assert 4 not in world.ended
+    world.wait(RESUME_DEBOUNCE_MS - 1)
+    assert world.asked == ["report waiting"]
+    world.wait(1)
+    assert world.asked == ["report waiting", "report waiting"]
+
+
+def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_end_of_the_one_before() -> (
+    None
+):
+    world = SlotWorld()
+    world.assign(1, 2, 3)
+    world.run_one()
+    world.begin()
+    world.end()
+    world.begin()
+    world.begin_waiting(3)
+    world.assign(4)
+    world.read()
+    assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: WITHDRAWN}
+
+
+def test_an_attempt_waits_until_all_its_waits_have_ended() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.begin_waiting(1)
+    world.begin_waiting(1)
+    world.end_waiting(1)
+    assert world.core.waiting() == (token(1),)
+    world.end()
+    world.read()
+    assert world.core.waiting() == (), "it has ended"
+    world.end_waiting(1)
+    with pytest.raises(StaleToken):
+        world.begin_waiting(1)
+
+
+def test_too_many_waiting_attempts_are_refused() -> None:
+    world = SlotWorld()
+    extra_slots = tuple(range(100, 100 + MAX_WAITING - 1))
+    world.start(replace(assignment(1), extra_slots=extra_slots))
+    world.begin()
+    world.begin_waiting(1)
+    world.assign(2, slot=1)
+    with pytest.raises(TooManyWaiting, match=f"occupy {MAX_WAITING} slots, and the limit is {MAX_WAITING}"):
+        world.begin_waiting(2)
+
+
+def test_an_added_slot_has_a_process_while_it_is_used() -> None:
+    world = SlotWorld()
+    world.renew(lease_ms=10 * IDLE_TIMEOUT_MS)
+    world.assign(1, slot=1)
+    assert world.asked == ["add slot 1"]
+    world.start_process(1)
+    assert world.core.slots_ready == 1, "added slots do not count"
+    world.run(1)
+    world.wait(IDLE_TIMEOUT_MS - 1)
+    world.assign(2, slot=1)
+    world.run(1)
+    world.wait(IDLE_TIMEOUT_MS)
+    assert world.asked == ["add slot 1", "add slot 1", "remove slot 1"]
+    world.assign(3, slot=1)
+    assert world.queue(1) == [], "the old process is ending"
+    world.exit(1)
+    world.start_process(1)
+    assert world.queue(1) == [3]

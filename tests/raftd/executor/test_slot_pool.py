@@ -1,0 +1,506 @@
+"""Attempts on real slot processes, with a fake leader."""
+
+import asyncio
+import os
+import select
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.base.digests import digest_of
+from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
+from raftd.slot.frames import StopRequest
+from raftd.slot.syscalls import children, process_table
+from tests.raftd.executor.conftest import Family
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.support import eventually
+
+TREE = str(Path(__file__).parent / "tree.py")
+PYTHON = sys.executable
+
+
+PAIR = """import pathlib, select, sys
+pathlib.Path(sys.argv[1]).touch()
+while not pathlib.Path(sys.argv[2]).exists(): select.select([], [], [], 0.01)"""
+
+WHO_AM_I = """import os, sys
+mine = {k: v for k, v in os.environ.items() if k.startswith("RAFTD_") and k not in ("RAFTD_SLOT_OF", "RAFTD_PRIORITY")}
+print(sorted(mine.items()), os.environ["COLOUR"], sys.stdin.read(), os.listdir())"""
+
+TIDY = """import signal, sys
+signal.signal(signal.SIGTERM, lambda *_: (print("tidied", flush=True), sys.exit(0)))
+print("up", flush=True)
+signal.pause()"""
+
+STUBBORN = """import signal
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+print("up", flush=True)
+signal.pause()"""
+
+FLOOD = """import sys
+for _ in range(400): sys.stdout.write("x" * 10_000)
+print("end")
+print("well", file=sys.stderr)"""
+
+TWO_LINES = """import pathlib, select, sys
+print("first", flush=True)
+while not pathlib.Path(sys.argv[1]).exists(): select.select([], [], [], 0.01)
+print("second")"""
+
+WHERE = """import os, pathlib
+pathlib.Path("file").write_text("x")
+print(os.getcwd(), oct(os.stat(".").st_mode & 0o777))"""
+
+
+def shell(
+    counter: int,
+    code: str,
+    *args: str,
+    payload: bytes = b"",
+    env: dict[str, str] | None = None,
+    array_index: int | None = None,
+) -> Assignment:
+    return assignment(
+        counter, "shell", PYTHON, "-S", "-c", code, *args, payload=payload, env=env, array_index=array_index
+    )
+
+
+def slot_pid(rig: Rig, index: int = 0) -> int:
+    return rig.executor._pool._links[index].pid
+
+
+def interpreters(rig: Rig, index: int = 0) -> set[int]:
+    """Return the process ids of the interpreters that a slot has, idle ones included."""
+    return children(slot_pid(rig, index), process_table())
+
+
+def keeps_first_interpreter(rig: Rig) -> bool:
+    """Return whether the first interpreter that a slot has started still exists."""
+    return any((rig.config.node.data_dir / "work").glob("*/python-1"))
+
+
+async def running_on_slot(rig: Rig, counter: int) -> None:
+    """Wait until a slot's process has begun an attempt."""
+
+    def there() -> bool:
+        attempt = rig.find_running(token(counter))
+        if attempt is None or not attempt.started_at_ms:
+            return False
+        link = rig.executor._pool._links.get(attempt.slot)
+        return link is not None and not select.select([link.queue._reader], [], [], 0)[0]
+
+    await eventually(there, WAIT_S, f"{counter} to be on its slot")
+
+
+async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        end = await rig.run(assignment(1))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+        assert end.result is None
+        assert 0 < end.started_at_ms <= end.ended_at_ms
+        assert list((tmp_path / "attempts").iterdir()) == []
+
+
+async def test_slots_run_in_parallel_and_each_runs_one_attempt_at_a_time(tmp_path: Path) -> None:
+    async with Rig(tmp_path, slots=2) as rig:
+        one, two = str(tmp_path / "one"), str(tmp_path / "two")
+        rig.leader.start(
+            assignment(1, "shell", PYTHON, "-S", "-c", PAIR, one, two, slot=0),
+            assignment(2, "shell", PYTHON, "-S", "-c", PAIR, two, one, slot=1),
+            assignment(3, slot=0),
+        )
+        for counter in (1, 2, 3):
+            assert (await rig.leader.end_of(token(counter))).outcome is AttemptOutcome.SUCCEEDED
+        ends = [end.token.counter for end in rig.leader.ended]
+        assert ends.index(1) < ends.index(3)
+
+
+async def test_task_gets_its_identity_and_the_submitters_variables(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        env = {"COLOUR": "green", "RAFTD_TASK_ID": "mine"}
+        end = await rig.run(shell(17, WHO_AM_I, env=env, payload=b"given", array_index=3))
+        assert end.result == (
+            b"[('RAFTD_ARRAY_INDEX', '3'), ('RAFTD_ATTEMPT', '1'), ('RAFTD_FENCING_TOKEN', '1.17'),"
+            b" ('RAFTD_NODE', 'n1'), ('RAFTD_SLOT', '0'), ('RAFTD_TASK_ID', 't17')] green given []\n"
+        )
+
+
+async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        for counter, argv, reason, status in (
+            (1, ("sh", "-c", "echo to-err >&2; exit 3"), "exit status 3: to-err", 3),
+            (
+                2,
+                ("sh", "-c", "echo out of luck >&2; kill -9 $$"),
+                "killed by signal 9 (SIGKILL): out of luck",
+                128 + signal.SIGKILL,
+            ),
+            (3, ("no-such-program",), "no program 'no-such-program' on this node", 127),
+            (4, (str(tmp_path),), f"'{tmp_path}' is a directory", 126),
+            (
+                5,
+                ("true", "x" * 200_000),
+                "an argument or environment variable is too long for this system; use an input file instead",
+                None,
+            ),
+        ):
+            end = await rig.run(assignment(counter, "shell", *argv))
+            assert (end.outcome, end.reason, end.measured.exit_status) == (
+                AttemptOutcome.FAILED,
+                reason,
+                status,
+            )
+        assert rig.output(1, "stderr") == b"to-err\n"
+        end = await rig.run(assignment(6, "shell", "true"))
+        assert (end.outcome, end.measured.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
+
+
+async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
+    env = {"PYTHONPATH": str(tmp_path)}
+    async with Rig(
+        tmp_path / "node", kinds=("test-isolated", "render-tile"), task_env=with_test_kinds()
+    ) as rig:
+        # Nodes reject this variable at submit, but the slot does not rely on that.
+        end = await rig.run(assignment(1, "render-tile", "0", env=env))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert end.reason == "InvalidArguments: render-tile accepts no environment variables, got PYTHONPATH"
+        end = await rig.run(assignment(2, "test-isolated", "pid", env=env))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+    assert not (tmp_path / "ran").exists()
+
+
+async def test_invalid_arguments_fail_with_a_traceback_in_the_log(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        end = await rig.run(assignment(1, "sleep", "soon"))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert end.reason.startswith("InvalidArguments: sleep 'soon'")
+        assert b"Traceback" in rig.output(1, "stderr")
+
+
+async def test_processes_that_a_program_leaves_are_killed_and_named(tmp_path: Path, family: Family) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=1) as rig:
+        end = await rig.run(assignment(1, "shell", PYTHON, TREE, str(family.file), "leave"))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+        _, *left = family.read()
+        assert family.alive() == set()
+        assert all(f"(pid {pid})" in end.reason for pid in left)
+        assert f"sleep (pid {left[0]})" in end.reason
+        assert rig.output(1, "stderr").decode() == f"raftd: {end.reason}\n"
+
+        end = await rig.run(assignment(2, "shell", "sh", "-c", "sleep 600 & echo no luck >&2; exit 3"))
+        assert end.reason.startswith("exit status 3: no luck; killed ")
+        end = await rig.run(replace(assignment(3, "shell", "sh", "-c", "sleep 600 &"), outputs=("late",)))
+        assert (end.outcome, "(pid " in end.reason) == (AttemptOutcome.FAILED, True)
+
+
+async def test_cancel_sends_term_and_then_kill_to_all_processes(tmp_path: Path, family: Family) -> None:
+    async with Rig(tmp_path, stop_grace_ms=100) as rig:
+        rig.leader.start(assignment(1, "shell", PYTHON, TREE, str(family.file), "stay"))
+        await asyncio.to_thread(family.read)
+        rig.leader.stop(token(1))
+        end = await rig.leader.end_of(token(1))
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert family.alive() == set()
+
+
+async def test_program_can_clean_up_in_the_grace_period(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        before = slot_pid(rig)
+        rig.leader.start(shell(1, TIDY))
+        await running_on_slot(rig, 1)
+        await eventually(lambda: rig.output(1) == b"up\n", WAIT_S, "the program to be up")
+        rig.leader.stop(token(1))
+        end = await rig.leader.end_of(token(1))
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert rig.output(1) == b"up\ntidied\n"
+        assert slot_pid(rig) == before
+
+
+async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(
+    tmp_path: Path,
+) -> None:
+    async with Rig(tmp_path, stop_grace_ms=100) as rig:
+        before = slot_pid(rig)
+        rig.leader.start(shell(1, STUBBORN))
+        await running_on_slot(rig, 1)
+        await eventually(lambda: rig.output(1) == b"up\n", WAIT_S, "the program to be up")
+        rig.leader.stop(token(1))
+        end = await rig.leader.end_of(token(1))
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert end.reason.endswith("within the grace period of 0.1 s")
+        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert slot_pid(rig) != before
+
+
+async def test_cancelled_sleep_ends_at_once_with_its_interpreter(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"))
+        await running_on_slot(rig, 1)
+        rig.leader.stop(token(1))
+        end = await rig.leader.end_of(token(1))
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert not keeps_first_interpreter(rig)
+        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+
+
+async def test_late_stop_does_not_stop_the_next_attempt(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        await rig.run(assignment(1))
+        rig.leader.start(assignment(2, "sleep", "3"))
+        await running_on_slot(rig, 2)
+        link = rig.executor._pool._links[0]
+        link.send(StopRequest("1.1"))
+        os.kill(link.pid, signal.SIGTERM)
+        assert (await rig.leader.end_of(token(2))).outcome is AttemptOutcome.SUCCEEDED
+
+
+@pytest.mark.parametrize("what", [("sleep", "1000"), ("shell", "sleep", "1000")])
+async def test_run_timeout_stops_an_attempt(tmp_path: Path, what: tuple[str, ...]) -> None:
+    async with Rig(tmp_path) as rig:
+        kind, *args = what
+        end = await rig.run(assignment(1, kind, *args, run_timeout_ms=100))
+        assert (end.outcome, end.reason) == (
+            AttemptOutcome.TIMED_OUT,
+            "ran longer than its timeout of 0.1 s",
+        )
+
+
+async def test_attempt_crashes_with_its_slot_and_the_slot_is_replaced(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"))
+        await running_on_slot(rig, 1)
+        os.kill(slot_pid(rig), signal.SIGSEGV)
+        end = await rig.leader.end_of(token(1))
+        assert end.outcome is AttemptOutcome.CRASHED
+        assert "signal 11" in end.reason
+        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+
+
+async def test_crash_is_reported_when_the_process_tree_is_gone(tmp_path: Path, family: Family) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "shell", PYTHON, TREE, str(family.file), "stay"))
+        await asyncio.to_thread(family.read)
+        os.kill(slot_pid(rig), signal.SIGKILL)
+        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CRASHED
+        assert family.alive() == set()
+
+
+async def test_output_is_limited_without_an_error_in_the_task(tmp_path: Path) -> None:
+    async with Rig(tmp_path, output_limit_bytes=50_000) as rig:
+        end = await rig.run(shell(1, FLOOD))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+        assert rig.executor.logs.open(1, 1).ended
+        kept = rig.output(1)
+        assert 30_000 < len(kept) <= 50_000
+        assert kept.endswith(b"xend\n")
+        assert rig.output(1, "stderr") == b"well\n"
+        assert isinstance(end.result, bytes)
+        assert end.result.endswith(b"xxxend\n")
+        assert len(end.result) == 4096
+
+
+async def test_output_is_complete_and_separate_for_each_attempt(
+    tmp_path: Path,
+) -> None:
+    async with Rig(tmp_path) as rig:
+        for counter in range(1, 30):
+            await rig.run(assignment(counter, "shell", "echo", str(counter)))
+            assert rig.output(counter) == f"{counter}\n".encode()
+
+
+async def test_output_can_be_followed(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        go_on = tmp_path / "go-on"
+        rig.leader.start(shell(1, TWO_LINES, str(go_on)))
+        await running_on_slot(rig, 1)
+        logs = rig.executor.logs.open(1, 1)
+        seen = b""
+        async with asyncio.timeout(WAIT_S):
+            while True:
+                seen += logs.read("stdout", len(seen))[1]
+                if seen == b"first\n":
+                    go_on.touch()
+                if logs.ended:
+                    break
+                await logs.changed()
+        assert seen + logs.read("stdout", len(seen))[1] == b"first\nsecond\n"
+
+
+async def test_logs_of_unknown_attempts_raise(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        with pytest.raises(LogsGone, match="t5, attempt 1"):
+            rig.executor.logs.open(5, 1)
+
+
+async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        end = await rig.run(shell(1, WHERE))
+        assert isinstance(end.result, bytes)
+        where, mode = end.result.decode().split()
+        assert Path(where).is_relative_to(tmp_path / "work")
+        assert mode == "0o700"
+        assert not list((tmp_path / "work").rglob("file"))
+
+
+async def test_storing_a_large_result_is_retried(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
+        rig.store.refusals = [Unavailable("no majority"), QueueFull("not now")]
+        end = await rig.run(assignment(1, "test-bytes", "100000"))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+        assert isinstance(end.result, BlobRef)
+        assert rig.store.kept[end.result.digest] == b"x" * 100_000
+        assert rig.store.puts == 3
+        assert not list((tmp_path / "work").rglob("*.result"))
+
+
+async def test_small_result_is_sent_with_the_end(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
+        assert (await rig.run(assignment(1, "test-bytes", "4096"))).result == b"x" * 4096
+        assert rig.store.puts == 0
+
+
+async def test_result_that_cannot_be_stored_fails_the_attempt(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-bytes",), task_env=with_test_kinds()) as rig:
+        rig.store.refusals = [StorageError("disk is damaged")]
+        end = await rig.run(assignment(1, "test-bytes", "100000"))
+        assert (end.outcome, end.reason) == (
+            AttemptOutcome.FAILED,
+            "the result cannot be stored: disk is damaged",
+        )
+
+
+async def test_result_over_the_limit_fails_the_attempt(tmp_path: Path) -> None:
+    async with Rig(
+        tmp_path, kinds=("test-bytes",), task_env=with_test_kinds(), result_limit_bytes=50_000
+    ) as rig:
+        end = await rig.run(assignment(1, "test-bytes", "100000"))
+        assert (end.outcome, end.reason) == (
+            AttemptOutcome.FAILED,
+            "the result has 100000 bytes, the limit is 50000",
+        )
+
+
+async def test_task_can_fetch_blobs_and_report_progress(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-blob",), task_env=with_test_kinds()) as rig:
+        ref = await rig.store.put(b"seven")
+        end = await rig.run(assignment(1, "test-blob", ref.digest))
+        assert end.result == b"seven"
+        end = await rig.run(assignment(2, "test-blob", "0" * 64))
+        assert end.reason == f"OSError: blob {'0' * 64}: {BlobNotFound('no blob ' + '0' * 64)}"
+
+
+async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
+    async with Rig(tmp_path, progress_ms=10) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"))
+
+        def told() -> bool:
+            return any(p.token == token(1) for beat in rig.leader.heartbeats for p in beat.progress)
+
+        await eventually(told, WAIT_S, "progress of the sleep")
+        rig.leader.stop(token(1))
+        await rig.leader.end_of(token(1))
+
+
+async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as rig:
+        end = await rig.run(assignment(1, "test-isolated", "pid", payload=b"given"))
+        assert isinstance(end.result, bytes)
+        pid, payload = end.result.split()
+        assert int(pid) not in (slot_pid(rig), os.getpid())
+        assert payload == b"given"
+        end = await rig.run(assignment(2, "test-isolated", "raise"))
+        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "ValueError: as asked")
+        end = await rig.run(assignment(3, "test-isolated", "die"))
+        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "exit status 7")
+        rig.leader.start(assignment(4, "test-isolated", "wait"))
+        await running_on_slot(rig, 4)
+        await eventually(lambda: rig.output(4) == b"up\n", WAIT_S, "the task to be up")
+        rig.leader.stop(token(4))
+        end = await rig.leader.end_of(token(4))
+        assert (end.outcome, rig.output(4)) == (AttemptOutcome.CANCELLED, b"up\ntidied\n")
+
+
+async def test_failure_can_have_a_result(tmp_path: Path) -> None:
+    async with Rig(
+        tmp_path, kinds=("test-fails",), task_env=with_test_kinds(), result_limit_bytes=200_000
+    ) as rig:
+        end = await rig.run(assignment(1, "test-fails", "5"))
+        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", b"eeeee")
+        assert b"Traceback" not in rig.output(1, "stderr")
+        end = await rig.run(assignment(2, "test-fails", "100000"))
+        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, "as asked")
+        assert isinstance(end.result, BlobRef)
+        assert rig.store.kept[end.result.digest] == b"e" * 100_000
+        for counter, amount in ((3, "0"), (4, "200001")):
+            end = await rig.run(assignment(counter, "test-fails", amount))
+            assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
+        rig.store.refusals = [StorageError("disk is damaged")]
+        end = await rig.run(assignment(5, "test-fails", "100000"))
+        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.FAILED, "as asked", None)
+
+
+@pytest.mark.parametrize("source", ["bytes", "file"])
+async def test_task_can_store_blobs(tmp_path: Path, source: str) -> None:
+    kinds = ("test-puts", "test-puts-isolated")
+    async with Rig(tmp_path, kinds=kinds, task_env=with_test_kinds()) as rig:
+        rig.store.refusals = [Unavailable("no majority"), QueueFull("not now")]
+        end = await rig.run(assignment(1, "test-puts", source))
+        assert isinstance(end.result, bytes)
+        wanted = b"eight" if source == "bytes" else b"nine"
+        assert rig.store.kept[end.result.decode()] == wanted
+        assert rig.store.puts == 3
+        end = await rig.run(assignment(2, "test-puts-isolated", source))
+        assert end.result == wanted + b" " + digest_of(wanted).encode()
+        assert not list((tmp_path / "work").rglob("*.blob"))
+
+
+async def test_error_of_a_blob_store_is_raised_in_the_task(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
+        rig.store.refusals = [StorageError("disk is damaged")]
+        end = await rig.run(assignment(1, "test-puts", "file"))
+        assert end.reason.startswith("OSError: blob ")
+        assert end.reason.endswith("/made: disk is damaged")
+        end = await rig.run(assignment(2, "test-puts", "/no/such/file"))
+        assert end.reason.startswith("OSError: blob /no/such/file: [Errno 2]")
+
+
+async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-puts",), task_env=with_test_kinds()) as rig:
+        rig.store.refusals = [Unavailable("no majority")] * 1000
+        # The store refuses the file, so the executor tries to store it again and again. If the file was in the
+        # attempt's directory, it would be deleted with the directory, and this would end the retries, too. So use a
+        # file elsewhere: then only the stop below can end them.
+        outlives = tmp_path / "outlives"
+        outlives.touch()
+        rig.leader.start(assignment(1, "test-puts", str(outlives)))
+        await eventually(lambda: rig.store.puts, WAIT_S, "the store to be asked")
+        rig.leader.stop(token(1))
+        assert (await rig.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        transfers = rig.executor._pool._blobs._transfers
+        await eventually(lambda: not transfers, WAIT_S, "the retries for the stopped attempt to end")
+        assert rig.store.refusals, "the store still refuses"
+        rig.store.refusals = []
+        end = await rig.run(assignment(2, "test-puts", "bytes"))
+        assert end.outcome is AttemptOutcome.SUCCEEDED
+
+
+async def test_context_identifies_the_attempt_in_all_threads(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-who",), task_env=with_test_kinds(), progress_ms=10) as rig:
+        end = await rig.run(assignment(7, "test-who", payload=b"given", array_index=3))
+        assert end.result == b"t7 1 1.7 3 b'given' False"
+        assert rig.output(7, "stderr") == b"a task can use blobs only in its main thread\n"
+        before = interpreters(rig)
+        await rig.run(assignment(8, "test-who"))
+        assert interpreters(rig) == before != set()
+
+
+def with_test_kinds() -> dict[str, str]:
+    """Return environment variables with which slots find the task kinds in ``plugin``, as if they were installed."""
+    plugin = str(Path(__file__).parent / "plugin")
+    return {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}

@@ -1,0 +1,148 @@
+"""Missing replicas are restored when members join, fail or leave."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.leader.blob_repair import BlobRepairer
+from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
+from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.model import BlobRef, TaskSpec
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.raftd.scheduler.world import submission
+from tests.support import eventually
+
+NAMES = ("n1", "n2", "n3", "n4", "n5")
+
+
+class Scene:
+    """Five nodes; n1 is the leader while ``member.leads`` is true.
+
+    Attributes:
+        padding_bytes: how many bytes to add to each blob.
+    """
+
+    padding_bytes = 0
+
+    def __init__(self, path: Path, lost_after_ms: int) -> None:
+        self.network = FakeNetwork(path, NAMES)
+        self.directory = FakeDirectory(NAMES)
+        self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
+        self.upkeep = BlobRepairer(
+            self.member.as_member(),
+            interval_s=1e-9,
+            max_backoff_s=1e6,
+            lost_after_ms=lost_after_ms,
+        )
+
+    async def put(self, data: bytes, *holders: str) -> BlobRef:
+        data += bytes(self.padding_bytes)
+        for name in holders:
+            await hold(self.network.nodes[name], data)
+        ref = compute_ref(data)
+        self.directory.note(ref, *holders)
+        return ref
+
+    def holders(self, ref: BlobRef) -> set[str]:
+        """Return the nodes that are recorded as holders and have a pinned replica, which the cache does not delete."""
+        record = self.directory.record(ref.digest)
+        assert record is not None
+        said = set(record.holders)
+        pinned = {
+            name
+            for name, node in self.network.nodes.items()
+            if (stat := node.stat(ref.digest)) is not None and stat.pinned
+        }
+        return said & pinned
+
+
+@pytest.fixture(params=[0, SMALL_BLOB_BYTES], ids=["small", "file"], autouse=True)
+def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test with small blobs, which are in packs, and with larger ones, which are files."""
+    monkeypatch.setattr(Scene, "padding_bytes", request.param)
+
+
+@asynccontextmanager
+async def running_upkeep(path: Path, *, lost_after_ms: int = 3_600_000) -> AsyncIterator[Scene]:
+    scene = Scene(path, lost_after_ms)
+    running = asyncio.create_task(scene.upkeep.run())
+    try:
+        yield scene
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
+async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        scene.directory.elect("n1")
+        refs = [await scene.put(b"tile %d" % number, "n1") for number in range(10)]
+        scene.directory.elect(*NAMES)
+        await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 20, "three of each")
+
+
+async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path, lost_after_ms=0) as scene:
+        ref = await scene.put(b"tile", "n3", "n4", "n5")
+        scene.directory.down = {"n4", "n5"}
+        await scene.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
+        await eventually(lambda: len(scene.holders(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five")
+        assert scene.holders(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
+
+
+async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        scene.member.is_leader = False
+        ref = await scene.put(b"tile", "n2")
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert scene.holders(ref) == {"n2"}
+        scene.member.is_leader = True
+        await eventually(lambda: len(scene.holders(ref)) == 3, 20, "three of it")
+
+
+async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        scene.member.is_leader, scene.padding_bytes = False, 0
+        refs = [await scene.put(b"%d" % number, "n2", "n3") for number in range(20)]
+        scene.member.is_leader = True
+        await eventually(lambda: all(len(scene.holders(ref)) == 3 for ref in refs), 60, "three of each")
+        assert (len(scene.network.pulls), len(scene.network.pushes), scene.directory.entry_count) == (1, 0, 1)
+
+
+async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repair(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        scene.network.cut = {"n3", "n4", "n5"}
+        ref = await scene.put(b"tile", "n2")
+        await eventually(lambda: scene.holders(ref) == {"n1", "n2"}, 60, "a second copy")
+        other = await scene.put(b"other", "n2", "n3")
+        await eventually(lambda: len(scene.holders(other)) == 3, 60, "a third copy")
+        assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+
+
+async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        ref = scene.network.nodes["n4"].disk.put(b"tile" + bytes(scene.padding_bytes), pinned=False)
+        scene.directory.note(ref)
+        await eventually(lambda: len(scene.holders(ref)) == 3, 60, "three copies")
+
+
+async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
+    async with running_upkeep(tmp_path) as scene:
+        result, large = (
+            await scene.put(b"result", *NAMES[:3]),
+            await scene.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
+        )
+        scene.padding_bytes = 0
+        environment = await scene.put(b"environment", *NAMES[2:])
+        spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
+        scene.directory.world.accept(submission("request", spec))
+        await eventually(lambda: scene.holders(environment) == set(NAMES), 10, "a copy on each voter")
+        assert scene.holders(result) == scene.holders(large) == set(NAMES[:3])

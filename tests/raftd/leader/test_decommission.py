@@ -1,0 +1,184 @@
+"""A member may leave only when other voters have verified copies of its blobs."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref
+from raftd.errors import InvalidChange, NotLeader, PeerUnreachable
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
+from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
+from raftd.scheduler.rules.blob_records import remove_holder
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
+from tests.support import eventually
+
+NAMES = ("n1", "n2", "n3", "n4")
+DONE = DecommissionProgress(True, 0)
+
+pytestmark = pytest.mark.parametrize(
+    "data", [b"tile", b"tile" + bytes(SMALL_BLOB_BYTES)], ids=["small", "large"]
+)
+
+
+class Scene:
+    """The leader n1, the voters n2 and n3, and the learner n4, which will replace n3."""
+
+    def __init__(self, path: Path) -> None:
+        self.network = FakeNetwork(path, NAMES)
+        self.directory = FakeDirectory(NAMES[:3])
+        self.directory.elect("n1", "n2", "n3", n4="n3")
+        self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
+        self.departures = Decommissioner(self.member.as_member(), interval_s=1e-3, idle_timeout_s=0)
+
+    async def put(self, data: bytes, *holders: str) -> None:
+        for name in holders:
+            await hold(self.network.nodes[name], data)
+        self.directory.note(compute_ref(data), *holders)
+
+    async def check(self, successor: str = "n4", wait_s: float | None = None) -> DecommissionProgress:
+        return await self.departures.check("n3", successor, wait_s)
+
+    async def others_with(self, data: bytes) -> set[str]:
+        """Return the recorded holders besides n3 whose copies are intact."""
+        record = self.directory.record(digest := compute_ref(data).digest)
+        assert record is not None
+        return {name for name in record.holders if await self.network.nodes[name].is_intact(digest)} - {"n3"}
+
+
+async def test_a_majority_of_the_next_voters_gets_each_blob(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    assert await scene.check() == DONE
+    assert len(await scene.others_with(data)) == 2
+    assert not scene.network.pushes, "no bytes pass through the leader"
+
+
+async def test_a_recorded_copy_is_not_believed(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n1", "n2", "n3")
+    for name in ("n1", "n2"):
+        scene.network.damage(name, data)
+    assert await scene.check() == DONE
+    assert await scene.others_with(data) == {"n1", "n2"}
+
+
+async def test_the_successor_counts_in_place_of_a_voter_that_has_just_died(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    scene.network.cut = {"n2"}
+    assert await scene.check() == DONE
+    assert await scene.others_with(data) >= {"n1", "n4"}
+    with pytest.raises(InvalidChange, match="n2 does not answer"):
+        await scene.check(successor="")
+
+
+async def test_a_voter_that_dies_after_its_answer_does_not_count(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n1", "n2", "n3")
+    assert await scene.check() == DONE
+    scene.network.cut = {"n2"}
+    assert await scene.check() == DONE
+    assert "n4" in await scene.others_with(data)
+
+
+async def test_a_refusal_names_the_blob_and_the_way_out(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    scene.network.full = {"n1", "n4"}
+    with pytest.raises(InvalidChange, match=f"{compute_ref(data).digest[:12]}.*no space") as raised:
+        await scene.check()
+    assert "raftctl node replace n3 n4 --force" in raised.value.try_
+    scene.network.full = {"n1"}
+    assert await scene.check() == DONE
+
+
+async def test_a_silent_member_needs_one_verified_copy_to_leave_and_a_majority_to_be_deleted(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    await scene.put(data + b"never on n3", "n2")
+    scene.network.cut, scene.network.full = {"n3"}, {"n1", "n4"}
+    assert await scene.check() == DONE
+    scene.directory.elect("n1", "n2", "n4")
+    remove_holder(scene.member.state, "n3")
+    assert await scene.check() == DecommissionProgress(True, 1)
+    scene.network.full = set()
+    assert await scene.check() == DONE
+    assert len(await scene.others_with(data)) == 2
+
+
+async def test_a_silent_member_that_may_have_the_only_good_copy_stays(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    scene.network.damage("n2", data)
+    scene.network.cut = {"n3"}
+    with pytest.raises(InvalidChange) as raised:
+        await scene.check()
+    assert raised.value.try_.startswith("start n3")
+    assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=1, lost_count=0)
+
+
+async def test_a_blob_that_was_lost_before_is_reported_and_does_not_block(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    for name in ("n2", "n3"):
+        scene.network.damage(name, data)
+    assert await scene.check() == DONE
+    assert blob_health(scene.member.state, 0) == BlobHealth(degraded_count=0, lost_count=1)
+
+
+async def test_a_check_outlasts_its_request_and_covers_newer_blobs(tmp_path: Path, data: bytes) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    scene.network.pull_gate.clear()
+    assert not (await scene.check(wait_s=0)).is_done
+    await eventually(lambda: scene.network.pulls, 60, "the copy begins")
+    await scene.put(data + b"late", "n2", "n3")
+    _, holders = await scene.network.blobs("n3", scene.directory).store([data + b"new"])
+    assert len({"n1", "n2", "n3"} & {*holders}) >= 2
+    assert len({"n1", "n2", "n4"} & {*holders}) >= 2
+    scene.network.pull_gate.set()
+    assert await scene.check() == DONE
+    assert len(await scene.others_with(data + b"late")) == 2
+    assert len(scene.network.pulls) == 2
+
+
+async def test_a_check_ends_with_the_leadership_and_the_next_leader_removes_its_mark(
+    tmp_path: Path, data: bytes
+) -> None:
+    scene = Scene(tmp_path)
+    await scene.put(data, "n2", "n3")
+    scene.network.pull_gate.clear()
+    running, checking = asyncio.create_task(scene.departures.run()), asyncio.create_task(scene.check())
+    await eventually(lambda: scene.network.pulls, 60, "the copy begins")
+    scene.member.is_leader = False
+    with pytest.raises(NotLeader):
+        await checking
+    assert scene.directory.next_voters() == ["n1", "n2", "n4"]
+    scene.member.is_leader = True
+    await eventually(lambda: scene.directory.next_voters() == ["n1", "n2", "n3"], 60, "the mark is removed")
+    running.cancel()
+
+
+async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fails(
+    tmp_path: Path, data: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hand_over(*_: object, **__: object) -> int:
+        scene.network.cut = {"n2"}
+        raise PeerUnreachable("n3 does not answer")
+
+    scene = Scene(tmp_path)
+    await scene.put(data, "n1", "n2", "n3")
+    monkeypatch.setattr("raftd.leader.decommission.SLOW_HANDOFF_S", -1)
+    monkeypatch.setattr(scene.member, "hand_off_output", hand_over)
+    assert await scene.check() == DONE
+    assert "n4" in await scene.others_with(data)
+    assert "n3" not in scene.member.state.lacking_output

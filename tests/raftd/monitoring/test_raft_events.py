@@ -1,0 +1,200 @@
+"""The Raft events that a node keeps for clients, and their sentences."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import count
+
+from raftd.monitoring.raft_events import MESSAGE_TEMPLATES, RaftEventKind, RaftEventLog
+from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVoteReply
+from raftd.raft.raw_node import RawNode
+from raftd.raft.ready import Transition
+from raftd.raft.types import Config, Configuration, Event, HardState, Role
+from tests.raftd.raft.memory_log import MemoryLog
+
+NAMES = {1: "n1", 2: "n2", 3: "n3"}
+
+
+def name_of(store_id: int) -> str:
+    return NAMES.get(store_id, "")
+
+
+def recorder(*, is_first_start: bool = True, max_events: int = 100) -> RaftEventLog:
+    """Return a recorder whose clock shows 1, 2, 3, and so on."""
+    clock = count(1)
+    return RaftEventLog(
+        name_of, is_first_start=is_first_start, now_us=lambda: next(clock), max_events=max_events
+    )
+
+
+class Member:
+    """The core of n1 in a cluster of three nodes, with its recorder. Every write is on disk at once."""
+
+    def __init__(self, term: int = 4) -> None:
+        self.events = recorder()
+        self.sent: list[Message] = []
+        self._said = 0
+        self.log = MemoryLog()
+        self.raw = RawNode(
+            Config(id=1, jitter=lambda _: 0),
+            Configuration((1, 2, 3)),
+            HardState(term, 0, 0),
+            self.log,
+            on_transition=self.events.on_transition,
+        )
+
+    def send(self, messages: Sequence[Message]) -> None:
+        self.events.on_messages(messages)
+        self.sent += messages
+
+    def step(self, *messages: Message) -> list[str]:
+        """Handle messages, and return what the recorder says about it."""
+        for message in messages:
+            self.raw.step(message)
+            self._carry_out()
+        return self.said()
+
+    def wait(self, done: Callable[[], bool]) -> list[str]:
+        """Let time pass until a condition is true."""
+        while not done():
+            self.raw.tick()
+            self._carry_out()
+        return self.said()
+
+    def said(self) -> list[str]:
+        """Return the sentences of the new events."""
+        found = self.events.after(self._said)
+        self._said += len(found)
+        return [event.describe("n1") for event in found]
+
+    def _carry_out(self) -> None:
+        while self.raw.has_ready():
+            ready = self.raw.ready()
+            self.log.write(ready.entries)
+            self.send(ready.messages)
+            self.raw.persisted(ready.number)
+            self.send(ready.messages_after_persist)
+
+
+def test_every_kind_of_event_has_a_sentence() -> None:
+    assert MESSAGE_TEMPLATES.keys() == set(RaftEventKind)
+
+
+def test_a_voter_says_for_whom_it_votes() -> None:
+    member = Member()
+    assert member.said() == ["n1 starts in term 4"]
+    assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 would vote for n3 in term 5"]
+    assert member.step(RequestVote(3, 1, 5, 0, 0)) == ["n1 votes for n3 in term 5"]
+    assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 does not vote for n2 in term 5"]
+    assert member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)) == ["n1 follows n3 in term 5"]
+    assert not member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)), "a heartbeat is not an event"
+
+
+def test_a_node_without_a_leader_becomes_the_leader_and_steps_down() -> None:
+    member = Member()
+    member.step(AppendEntries(2, 1, 4, 0, 0, (), 0))
+    asked = member.wait(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
+    assert asked == ["n1 no longer hears the leader n2", "n1 asks who would vote for it in term 5"]
+    assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 asks for votes in term 5"]
+    assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 leads in term 5"]
+    assert member.step(AppendEntries(3, 1, 7, 0, 0, (), 0)) == [
+        "n1 stops leading: it has heard of term 7",
+        "n1 follows n3 in term 7",
+    ]
+
+
+def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
+    member = Member()
+    asks = [0]
+
+    def has_asked_often() -> bool:
+        asks[0] = sum(isinstance(message, RequestVote) for message in member.sent)
+        return asks[0] >= 20
+
+    assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 asks who would vote for it in term 5"]
+    member.events.on_peer_exited(2)
+    member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
+    assert member.events.after(0)[-1].kind is RaftEventKind.ASKS_FOR_PRE_VOTES, (
+        "after another event, it is new"
+    )
+
+
+def test_a_node_that_catches_up_reports_only_its_latest_term() -> None:
+    member = Member(term=4)
+    for term in (1, 2, 4, 5):
+        member.events.on_new_term(term, 10 * term)
+    assert member.said() == [
+        "n1 starts in term 4",
+        "n1 has committed entry 40, the first of term 4",
+        "n1 has committed entry 50, the first of term 5",
+    ]
+
+
+def test_cuts_name_all_nodes_and_the_direction() -> None:
+    events = recorder()
+    events.on_partitions("n1", ())
+    events.on_partitions(
+        "n1", [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n1", "n4"), ("n5", "n1")]
+    )
+    events.on_partitions("n1", [("n1", "n4")])
+    assert [event.describe("n1") for event in events.after(0)] == [
+        "n1 is cut off from n2 and n3",
+        "messages from n1 to n4 are dropped",
+        "messages to n1 from n5 are dropped",
+        "n1 is connected to n2, n3 and n5 again",
+    ]
+
+
+def test_a_new_member_is_named_although_its_name_is_learned_later() -> None:
+    names: dict[int, str] = {}
+    events = RaftEventLog(lambda store_id: names.get(store_id, ""), is_first_start=True)
+    events.on_peer_exited(7)
+    assert events.after(0)[0].peers == ("0000000000000007",)
+    names[7] = "n7"
+    events.on_peer_exited(7)
+    del names[7]
+    assert [event.peers for event in events.after(0)] == [("n7",), ("n7",)], "also after it was removed"
+
+
+def test_each_change_of_the_members_is_named() -> None:
+    events = recorder()
+    changed = partial(
+        Transition, 1, Event.CONFIGURATION_CHANGED, Role.FOLLOWER, 5, vote=0, leader=0, last_index=7, commit=7
+    )
+    events.on_transition(changed(configuration=Configuration((1, 2, 3))))
+    events.on_transition(changed(configuration=Configuration((1, 2, 3), (7,))))
+    events.on_transition(changed(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
+    events.on_transition(changed(configuration=Configuration((1, 2, 7))))
+    assert [event.describe("n1") for event in events.after(0)] == [
+        "n1 learns that 0000000000000007 gets the log from now on, without a vote",
+        "n1 learns that 0000000000000007 votes from now on",
+        "n1 learns that n3 is not a member any more",
+    ]
+
+
+def test_only_the_latest_events_are_kept() -> None:
+    events = recorder(max_events=2)
+    assert events.since_us == 0
+    for term in (1, 2):
+        events.on_new_term(term, term)
+    assert events.since_us == 0, "nothing is lost yet"
+    events.on_new_term(3, 3)
+    assert [event.number for event in events.after(0)] == [2, 3]
+    assert [event.number for event in events.after(2)] == [3]
+    assert events.after(3) == []
+    assert events.since_us == events.after(0)[0].time_us
+    again = recorder(is_first_start=False)
+    again.on_new_term(3, 3)
+    assert again.since_us == 1, "the events of earlier starts are lost"
+
+
+async def test_a_waiting_client_is_woken() -> None:
+    events = recorder()
+    waiting = asyncio.create_task(events.changed())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    events.on_new_term(1, 1)
+    async with asyncio.timeout(20):
+        await waiting

@@ -1,0 +1,127 @@
+"""The trace: one line of JSON per event, in files of limited size. Writing it never delays or stops the node."""
+
+import json
+import logging
+import resource
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftd.monitoring.trace import TraceWriter
+from raftd.raft.messages import RequestVote
+from raftd.raft.raw_node import RawNode
+from raftd.raft.ready import Transition
+from raftd.raft.types import Config, Configuration, Event, HardState, Role
+from tests.raftd.raft.memory_log import MemoryLog
+
+NAMES = {1: "n1", 2: "n2"}
+
+
+def transition(event: Event = Event.ELECTION_STARTED, **fields: Any) -> Transition:
+    known = {
+        "node": 1, "role": Role.CANDIDATE, "term": 5, "vote": 1, "leader": 0, "last_index": 7, "commit": 6,
+        "configuration": Configuration((1, 2, 3)),
+    }  # fmt: skip
+    return Transition(event=event, **{**known, **fields})
+
+
+def writer(file: Path) -> TraceWriter:
+    return TraceWriter(file, lambda store_id: NAMES.get(store_id, ""))
+
+
+def test_a_line_has_the_event_and_the_state_of_the_node(tmp_path: Path) -> None:
+    began_ms = time.time_ns() // 1_000_000
+    write = writer(tmp_path / "trace")
+    write.on_transition(transition())
+    write.on_transition(transition(Event.VOTE_GRANTED, vote=2, message=RequestVote(3, 1, 5, 7, 4)))
+    write.on_transition(
+        transition(Event.CONFIGURATION_CHANGED, configuration=Configuration((1, 2), (3,), (1, 3)))
+    )
+    write.on_transition(transition(Event.TRANSFER_STARTED, transfer_target=2))
+    write.close()
+    first, vote, configured, handover = map(json.loads, (tmp_path / "trace").read_text().splitlines())
+    assert began_ms <= first.pop("time_ms") <= time.time_ns() // 1_000_000
+    assert first == {
+        "node": "n1",
+        "event": "starts an election",
+        "role": "candidate",
+        "term": 5,
+        "vote": "n1",
+        "leader": "",
+        "last_index": 7,
+        "commit_index": 6,
+        "message": "",
+        "voters": ["n1", "n2", "0000000000000003"],
+    }
+    assert vote["message"] == "RequestVote of term 5 from 0000000000000003"
+    assert [configured[key] for key in ("voters", "learners", "outgoing")] == [
+        ["n1", "n2"],
+        ["0000000000000003"],
+        ["n1", "0000000000000003"],
+    ]
+    assert handover["transfer_target"] == "n2"
+
+
+def test_the_trace_has_the_events_and_their_messages(tmp_path: Path) -> None:
+    write = writer(tmp_path / "trace")
+    config = Config(id=1, jitter=lambda n: 0)
+    raw = RawNode(
+        config, Configuration((1, 2)), HardState(4, 0, 0), MemoryLog(), on_transition=write.on_transition
+    )
+    raw.step(RequestVote(2, 1, 5, 0, 0))
+    lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
+    asked = "RequestVote of term 5 from n2"
+    assert [(line["event"], line["term"], line["vote"], line["message"]) for line in lines] == [
+        ("started", 4, "", ""),
+        ("heard a later term", 5, "", asked),
+        ("gave a vote", 5, "n2", asked),
+    ]
+    write.close()
+
+
+def test_the_file_is_limited_in_size_and_one_old_file_is_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.monitoring.trace.MAX_BYTES", 1000)
+    write = writer(tmp_path / "trace")
+    for term in range(100):
+        write.on_transition(transition(term=term))
+    write.close()
+    sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
+    assert sizes.keys() == {"trace", "trace.1"}
+    assert max(sizes.values()) <= 1000
+    assert json.loads((tmp_path / "trace").read_text().splitlines()[-1])["term"] == 99
+
+
+def test_a_restarted_node_appends_to_its_trace(tmp_path: Path) -> None:
+    for term in (1, 2):
+        write = writer(tmp_path / "trace")
+        write.on_transition(transition(term=term))
+        write.close()
+    assert [json.loads(line)["term"] for line in (tmp_path / "trace").read_text().splitlines()] == [1, 2]
+
+
+def test_on_a_full_disk_whole_lines_are_dropped_and_this_is_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    file = tmp_path / "trace"
+    write = writer(file)
+    write.on_transition(transition(term=1))
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 10, limits[1]))
+    try:
+        for _ in range(100):
+            write.on_transition(transition(term=2))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    write.on_transition(transition(term=3))
+    write.close()
+    terms = [json.loads(line)["term"] for line in file.read_text().splitlines()]
+    assert (terms[0], terms[-1]) == (1, 3)
+    assert [record.getMessage().partition(":")[0] for record in caplog.records] == [
+        f"failed to write trace file {file}, dropping lines",
+        f"trace file {file} is writable again; up to 100 lines are missing",
+    ]

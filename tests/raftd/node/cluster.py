@@ -1,0 +1,428 @@
+"""A cluster in one process. Each node has the real main loop and the real Raft core.
+
+Only the network, the disk and the executors are fakes.
+
+The clock is real, with short ticks, so heartbeats are frequent. But no election timeout and no lease ends by itself,
+however busy the machine is. ``MemberCluster.leader`` holds an election if one is needed. For the rest, a test calls
+``Member.time_out``, ``Member.give_up_transfer`` or ``Member.end_lease``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Self, cast
+
+from msgspec.structs import replace
+
+from raftd.base.config import NodeConfig as Settings
+from raftd.codec.entries import encode_genesis
+from raftd.codec.snapshot import decode_snapshot
+from raftd.codec.state_digest import StateDigest
+from raftd.errors import InvalidChange, PeerUnreachable
+from raftd.leader.decommission import Decommissioner, DecommissionProgress
+from raftd.leader.leadership import Leadership
+from raftd.leader.membership import MembershipManager
+from raftd.node.applier import Applier
+from raftd.node.change_feed import ChangeFeed, TaskNotifier
+from raftd.node.clock import ClusterClock, SystemClock
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.loop import RaftLoop
+from raftd.node.member_context import MemberContext as RealMember
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.protocols import MemberClient
+from raftd.node.raft_node import RaftNode
+from raftd.node.role import DiskFailover
+from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, SnapshotManager
+from raftd.raft.messages import InstallSnapshot, Message
+from raftd.raft.raw_node import RawNode
+from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
+from raftd.scheduler.rules.settings import SETTING_RANGES
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Member as GenesisMember
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Effect, MembersChanged
+from raftd.storage.identity import Identity
+from raftd.storage.writer_thread import LogStore, StorageThread
+from raftd.transport.channels import RemoteNode
+from tests.raftd.blobs.fakes import FakeSmallBlobs
+from tests.raftd.node.snapshot_files import MemoryFiles, Streams
+from tests.raftd.storage.memory import MemoryDirectory
+from tests.support import eventually
+from tests.support.certificates import simulated_node
+
+CLUSTER_ID = 0xC1
+TICK_MS = 10
+ELECTION_TICKS = 1_000_000
+LEASE_MS = SETTING_RANGES["lease_ms"].maximum
+
+
+class ShiftedClock(SystemClock):
+    """The machine's clock, shifted by a value that the test sets."""
+
+    def __init__(self) -> None:
+        self.shift_ms = 0
+        self.wall_shift_ms = 0
+
+    def monotonic_ms(self) -> int:
+        return super().monotonic_ms() + self.shift_ms
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + self.shift_ms + self.wall_shift_ms
+
+
+@dataclass
+class Wire:
+    """Delivers messages between members. ``cut`` contains the (sender, receiver) pairs whose messages are lost."""
+
+    members: dict[int, Member] = field(default_factory=dict)
+    cut: set[tuple[int, int]] = field(default_factory=set)
+    reads: dict[int, MemberClient] = field(default_factory=dict)
+    """By store id: the nodes that ask the leader for a read index over gRPC. The others call the leader directly."""
+    servers: dict[int, RemoteNode] = field(default_factory=dict)
+    """By store id: the nodes that have a gRPC server."""
+    comparisons: dict[int, ConsistencyChecker] = field(default_factory=dict)
+    """By store id: the nodes that compare their states."""
+    streams: Streams = field(init=False)
+    small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
+
+    def __post_init__(self) -> None:
+        self.streams = Streams(self._intake)
+
+    def _intake(self, sender: int, receiver: int) -> Callable[[InstallSnapshot], IncomingSnapshot] | None:
+        member = self.members.get(receiver)
+        return None if member is None or (sender, receiver) in self.cut else member.snapshots.begin
+
+    def send(self, messages: Sequence[Message]) -> None:
+        """Deliver the messages in the next iteration of the event loop."""
+        for message in messages:
+            if (message.sender, message.receiver) not in self.cut:
+                asyncio.get_running_loop().call_soon(self._deliver, message)
+
+    def _deliver(self, message: Message) -> None:
+        member = self.members.get(message.receiver)
+        if member is not None and (message.sender, message.receiver) not in self.cut:
+            member.node.loop.deliver([message])
+
+    def isolate(self, store_id: int) -> None:
+        """Cut one member off from all others in both directions."""
+        for other in range(1, 10):
+            self.cut |= {(store_id, other), (other, store_id)}
+
+    def is_isolated(self, store_id: int) -> bool:
+        """Return whether ``isolate`` has cut this member off."""
+        return (store_id, store_id) in self.cut
+
+    def heal(self) -> None:
+        """Remove every cut."""
+        self.cut.clear()
+
+
+class WireMembers(MemberDirectory):
+    """The members, with the addresses of their gRPC servers instead of those in the state."""
+
+    def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
+        super().__init__(machine, own)
+        self._wire = wire
+
+    def remote(self, store_id: int) -> RemoteNode | None:
+        return None if store_id == self._local_id else self._wire.servers.get(store_id)
+
+
+class WireCalls:
+    """Asks other members, unless they are cut off (``raftd.node.protocols.MemberClient``)."""
+
+    def __init__(self, wire: Wire, asker: int) -> None:
+        self._wire = wire
+        self._asker = asker
+
+    async def read_index(self, leader: int, timeout_s: float) -> int:
+        if self._asker in self._wire.reads:
+            return await self._wire.reads[self._asker].read_index(leader, timeout_s)
+        member = self._wire.members.get(leader)
+        if member is None or {(self._asker, leader), (leader, self._asker)} & self._wire.cut:
+            raise PeerUnreachable(f"store {leader} is out of reach")
+        return await member.node.read_index(timeout=timeout_s, reader=self._asker)
+
+    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
+        if member not in self._wire.comparisons:
+            raise PeerUnreachable(f"store {member} is out of reach")
+        return self._wire.comparisons[member].receive(self._asker, own)
+
+    async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
+        """Accept every node."""
+
+    async def hand_off_output(self, *_: object, **__: object) -> int:
+        return 0
+
+
+class NothingToCopy:
+    """The ``Decommissioner`` of a cluster whose nodes share their blobs, except for those in ``with_only_copy``."""
+
+    def __init__(self) -> None:
+        self.with_only_copy: set[str] = set()
+        self.refused_count = 0
+
+    async def check(self, name: str, successor: str, wait_s: float | None) -> DecommissionProgress:
+        """Return or refuse at once."""
+        if name in self.with_only_copy:
+            self.refused_count += 1
+            raise InvalidChange(f"only {name} has a blob")
+        return DecommissionProgress(True, 0)
+
+
+class PatientFailover(DiskFailover):
+    """Ignores how long a write takes, unless ``notices_stalls`` is set.
+
+    Otherwise a leader would transfer its leadership if the process stalls or the test shifts the clock during a write.
+    """
+
+    notices_stalls = False
+
+    def check(self, *, disk_full: bool, stalled_ms: int) -> None:
+        super().check(disk_full=disk_full, stalled_ms=stalled_ms if self.notices_stalls else 0)
+
+
+def _core_config(store_id: int) -> Config:
+    return Config(
+        id=store_id,
+        jitter=lambda ticks: ticks - 1,
+        election_ticks=ELECTION_TICKS,
+        heartbeat_ticks=2,
+    )
+
+
+class Member:
+    """A member of the cluster, from one start until it stops. Each restart creates a new object."""
+
+    def __init__(
+        self,
+        wire: Wire,
+        directory: MemoryDirectory,
+        files: MemoryFiles,
+        voters: Sequence[int],
+        tick_ms: int,
+        snapshot_config: Settings,
+    ) -> None:
+        self.wire, self.files, self.directory = wire, files, directory
+        self.store_id, self.name = directory.identity.store_id, directory.identity.name
+        self.fatal: list[BaseException] = []
+        recovered = directory.log.recovered()
+        self.clock = clock = ShiftedClock()
+        self.cluster_clock = cluster_clock = ClusterClock(clock)
+        newest = files.newest
+        state, applied, configuration = State(), (0, 0), Configuration(tuple(voters))
+        if newest is not None:
+            state, applied = decode_snapshot([files.published[newest]]), (newest.index, newest.term)
+            configuration = newest.configuration
+        state.change_settings(replace(state.settings, lease_ms=LEASE_MS))
+        self.machine = StateMachine(state)
+        self.applier = Applier(self.machine, cluster_clock, applied)
+        view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
+        self.view = view
+        self.storage = StorageThread(
+            directory.log, self._on_durable, self.fatal.append, on_full=self._on_full, full_retry_s=0.01
+        )
+        self.raw = RawNode(
+            _core_config(self.store_id),
+            configuration,
+            recovered.hard_state,
+            view,
+            applied=applied[0],
+            snapshot=newest,
+        )
+        loop = RaftLoop(
+            raw=self.raw,
+            storage=self.storage,
+            view=view,
+            peers=wire,
+            applier=self.applier,
+            clock=clock,
+            cluster_clock=cluster_clock,
+            tick_ms=tick_ms,
+            on_fatal=self.fatal.append,
+        )
+        self.node = RaftNode(loop, WireCalls(wire, self.store_id))
+        self.disk_failover = self.node.loop.disk_failover = PatientFailover(self.raw)
+        self.parts = RealMember(
+            config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer counts as silent
+            local=simulated_node(CLUSTER_ID, self.store_id, self.name),
+            node=self.node,
+            applier=self.applier,
+            members=WireMembers(wire, self.machine, self.store_id),
+            client=WireCalls(wire, self.store_id),
+            blobs=wire.small_blobs,
+            clock=clock,
+            cluster_clock=cluster_clock,
+        )
+        self.leadership = Leadership(self.parts)
+        self.sessions = self.leadership.sessions
+        self.history = ChangeFeed()
+        self.history.listen_to(self.applier)
+        self.applier.on_effects(self._on_effects)
+        self.awaited = TaskNotifier(self.applier)
+        self.snapshots = SnapshotManager(
+            cast("SnapshotFiles", files), wire.streams, self.applier, self.node.loop, snapshot_config
+        )
+        self.upkeep = NothingToCopy()
+        self.membership = MembershipManager(self.parts, cast("Decommissioner", self.upkeep))
+        self._promoting: asyncio.Task[None] | None = None
+
+    def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
+        if any(isinstance(effect, MembersChanged) for effect in effects):
+            self.node.members_changed()
+
+    def _on_full(self, full: bool) -> None:
+        self.node.loop.storage_full(full)
+
+    def _on_durable(self, number: int) -> None:
+        self.node.loop.durable(number)
+
+    @property
+    def state(self) -> State:
+        """The applied state."""
+        return self.machine.state
+
+    def start(self) -> None:
+        self.storage.start()
+        self.node.loop.start(self.leadership, self.snapshots)
+        self._promoting = asyncio.create_task(self.membership.run())
+        self.wire.members[self.store_id] = self
+        if self.node.loop.configuration.voters == (self.store_id,):
+            self.time_out()  # the only voter needs no other member to become the leader
+
+    def time_out(self) -> None:
+        """Let an election timeout pass in which no message arrives. A leader steps down, and a follower campaigns."""
+        state = self.raw.state
+        if state.role is Role.LEADER:
+            state.tracker.quorum_is_active()  # this forgets the answers so far
+            self.raw.send_heartbeats_soon()  # a leader checks its quorum only together with heartbeats
+        state.election_elapsed = 2 * ELECTION_TICKS
+        self.raw.tick()
+        self.node.loop.wake()
+
+    def give_up_transfer(self) -> None:
+        """Let the time pass for which this leader waits for the target of a transfer."""
+        self.raw.state.transfer_elapsed = ELECTION_TICKS
+
+    def set_lease(self, lease_ms: int) -> None:
+        """Let this leader grant leases of another length."""
+        self.state.change_settings(replace(self.state.settings, lease_ms=lease_ms))
+        self.leadership.begin(self.node.status().term)
+
+    def end_lease(self, name: str) -> None:
+        """Let the lease that this leader has granted to a node run out. Longer leases of its attempts go on."""
+        book = self.leadership.leases._table
+        assert book is not None, f"{self.name} does not lead"
+        book._deadlines[name, self.state.nodes[name].incarnation] = book._earliest_ms = -LEASE_MS
+
+    async def stop(self) -> None:
+        """Stop. Durable data stays for the next run."""
+        self.wire.members.pop(self.store_id, None)
+        if self._promoting is not None:
+            self._promoting.cancel()
+            await asyncio.gather(self._promoting, return_exceptions=True)
+        await self.snapshots.close()
+        await self.node.loop.stop()
+        self.storage.close()
+        assert not self.fatal, self.fatal
+
+
+class MemberCluster:
+    """Members that can be stopped and started again; an async context manager."""
+
+    def __init__(self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: Settings | None = None) -> None:
+        self.wire = Wire()
+        self.snapshot_config = snapshot_config or Settings(Path())
+        self.tick_ms = tick_ms
+        self.voters = tuple(range(1, size + 1))
+        genesis = Genesis(
+            CLUSTER_ID, 1, tuple(GenesisMember(f"n{i}", i, f"127.0.0.1:{7000 + i}") for i in self.voters)
+        )
+        entry = Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
+        self.directories = {
+            i: MemoryDirectory(Identity(CLUSTER_ID, i, f"n{i}"), HardState(1, 0, 1), [entry])
+            for i in self.voters
+        }
+        self.files = {i: MemoryFiles() for i in self.voters}
+
+    def join(self, store_id: int) -> Member:
+        """Start a member with an empty log, which waits to be added."""
+        self.directories[store_id] = MemoryDirectory(
+            Identity(CLUSTER_ID, store_id, f"n{store_id}"), HardState(0, 0, 0), ()
+        )
+        self.files[store_id] = MemoryFiles()
+        return self.start(store_id)
+
+    async def __aenter__(self) -> Self:
+        for store_id in self.voters:
+            self.start(store_id)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for member in tuple(self.wire.members.values()):
+            await member.stop()
+
+    def start(self, store_id: int) -> Member:
+        """Start a member again."""
+        voters = self.voters if store_id in self.voters else ()
+        member = Member(
+            self.wire,
+            self.directories[store_id],
+            self.files[store_id],
+            voters,
+            self.tick_ms,
+            self.snapshot_config,
+        )
+        member.start()
+        return member
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """Return the running members."""
+        return tuple(self.wire.members.values())
+
+    async def leader(self, *, but: int = 0) -> Member:
+        """Return a leader that is ready to serve. Elect one if needed. Ignore the member with the store id ``but``."""
+
+        def leading() -> Member | None:
+            self._elect(but)
+            found = [member for member in self.members if member.node.is_leader and member.store_id != but]
+            return max(found, key=lambda member: member.node.status().term, default=None)
+
+        found = await eventually(leading, 20, "a leader", poll_s=0.001)
+        assert found is not None
+        return found
+
+    def _elect(self, but: int) -> None:
+        """Let the voter with the best log campaign, unless a member leads or asks for votes.
+
+        A leader that is cut off steps down first. A repeated call only asks for pre-votes again.
+        """
+        for member in self.members:
+            if member.raw.state.role is Role.LEADER and self.wire.is_isolated(member.store_id):
+                member.time_out()
+        connected = [member for member in self.members if not self.wire.is_isolated(member.store_id)]
+        if any(member.raw.state.role in (Role.LEADER, Role.CANDIDATE) for member in connected):
+            return
+        for member in connected:
+            # Otherwise it would not vote, because it has heard from the last leader recently.
+            member.raw.state.election_elapsed = ELECTION_TICKS
+        voters = [one for one in connected if one.node.loop.configuration.is_voter(one.store_id)]
+        candidates = [one for one in voters if one.store_id != but]
+        if candidates:
+            max(
+                candidates, key=lambda one: (one.raw.state.log.last_term, one.raw.state.log.last_index)
+            ).time_out()
+
+    async def agree(self) -> None:
+        """Wait until every running member has applied the whole log."""
+
+        def equal() -> bool:
+            last = {member.node.status().last_index for member in self.members}
+            return len(last) == 1 and all(member.applier.last_applied in last for member in self.members)
+
+        await eventually(equal, 20, "equal logs")

@@ -1,0 +1,42 @@
+"""A node finds out which nodes have a blob, even if its own state is out of date."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+
+import pytest
+
+from raftd.errors import Unavailable
+from raftd.node.blob_directory import AppliedDirectory
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.model import BlobRef
+from tests.raftd.node.cluster import MemberCluster
+from tests.support import eventually
+
+REF = BlobRef("ab" * 32, 200_000)
+
+
+async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()
+        await cluster.agree()
+        follower = next(member for member in cluster.members if member is not leader)
+        directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
+        cluster.wire.isolate(follower.store_id)
+        await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
+        assert directory.record(REF.digest) is None
+        with pytest.raises(Unavailable):
+            await directory.latest_record(REF.digest)
+        cluster.wire.heal()
+
+        async def latest() -> bool:
+            try:
+                found = await directory.latest_record(REF.digest)
+            except Unavailable:
+                return False  # this member does not know the leader yet
+            return found is not None and found.holders == ("n1", "n2")
+
+        def asked() -> bool | Awaitable[bool]:
+            return latest()
+
+        await eventually(asked, 20, "the record")

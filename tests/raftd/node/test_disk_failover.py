@@ -1,0 +1,69 @@
+"""The choice of the node to which a leader transfers its leadership when its disk is full."""
+
+from raftd.node.role import RETRY_ELECTIONS, DiskFailover
+from tests.raftd.raft.cluster import CoreCluster
+
+
+def test_a_successor_is_found_right_after_the_quorum_check_was_reset() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.propose(1, b"x")
+    leader = cluster[1].raw
+    while any(row.recent_active for row in leader.status().progress if row.node != 1):
+        leader.tick()
+    assert DiskFailover(leader).successor() in (2, 3)
+
+
+def test_a_voter_that_answers_is_preferred_as_successor() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.isolate(2)
+    cluster.tick(30)
+    assert cluster.leaders() == [1]
+    cluster.propose(1, b"x")
+    assert DiskFailover(cluster[1].raw).successor() == 3
+
+
+def test_a_leader_with_a_full_disk_tries_another_voter_if_the_first_is_dead() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.propose(1, b"x")
+    failover = DiskFailover(cluster[1].raw)
+    cluster.isolate(2)
+    failover.check(disk_full=True, stalled_ms=0)
+    assert cluster[1].raw.status().transfer_target == 2, "it has just answered"
+    for _ in range(RETRY_ELECTIONS * 10 + 1):
+        cluster.tick()
+        failover.check(disk_full=True, stalled_ms=0)
+    cluster.settle()
+    assert cluster.leaders() == [3]
+
+
+def test_leaders_with_full_disks_do_not_transfer_the_leadership_in_a_circle() -> None:
+    cluster = CoreCluster(3).elect(1)
+    failovers = [DiskFailover(peer.raw) for peer in cluster.peers.values()]
+    for _ in range(3_000):
+        cluster.tick()
+        for failover in failovers:
+            failover.check(disk_full=True, stalled_ms=0)
+    assert cluster.terms()[1] < 20
+
+
+def test_leaders_with_full_disks_find_the_voter_with_free_space() -> None:
+    """If the leader's disk is full, no node writes anything. So the logs do not show which node has free space."""
+    cluster = CoreCluster(5).elect(1)
+    without_room = {1: DiskFailover(cluster[1].raw), 2: DiskFailover(cluster[2].raw)}
+    for _ in range(RETRY_ELECTIONS * 10 * 2):
+        cluster.tick()
+        for failover in without_room.values():
+            failover.check(disk_full=True, stalled_ms=0)
+    cluster.settle()
+    assert cluster.leaders() not in ([1], [2])
+
+
+def test_a_voter_that_has_space_again_is_found_after_all_were_tried() -> None:
+    cluster = CoreCluster(3).elect(1)
+    failovers = {node: DiskFailover(peer.raw) for node, peer in cluster.peers.items()}
+    for round_ticks, without_room in ((1_000, (1, 2, 3)), (3_000, (1, 2))):
+        for _ in range(round_ticks):
+            cluster.tick()
+            for node, failover in failovers.items():
+                failover.check(disk_full=node in without_room, stalled_ms=0)
+    assert cluster.leaders() == [3]

@@ -1,0 +1,211 @@
+"""A whole cluster in one thread: peers, a network that delivers on request, and one-way cuts.
+
+Scenarios use it with ordered delivery (`settle` delivers everything in order); `soak` adds faults.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from itertools import groupby
+from random import Random
+from typing import Any
+
+from raftd.raft.messages import InstallSnapshot, Message
+from raftd.raft.types import Configuration, Entry, HardState, NodeId, Proposed, ReadContext, Role
+from tests.raftd.raft.oracle import Oracle
+from tests.raftd.raft.peer import Peer
+
+SETTLE_LIMIT = 100_000
+
+
+class CoreCluster:
+    """A simulated cluster: the voters 1..n, and learners. ``Oracle`` checks everything that they do."""
+
+    def __init__(
+        self,
+        voters: int = 3,
+        *,
+        learners: Iterable[NodeId] = (),
+        logs: Mapping[NodeId, Iterable[Entry]] | None = None,
+        hard_states: Mapping[NodeId, HardState] | None = None,
+        seed: int | None = None,
+        **settings: Any,
+    ) -> None:
+        self.founded = configuration = Configuration(tuple(range(1, voters + 1)), tuple(learners))
+        self.seed = seed
+        self.settings = settings
+        self.network: list[Message] = []
+        self.streams: list[tuple[InstallSnapshot, tuple[Entry, ...]]] = []
+        """Snapshots that are being sent, each with the applied entries that it contains."""
+        self.cuts: set[tuple[NodeId, NodeId]] = set()
+        self.is_lost: Callable[[Message], bool] = lambda message: False
+        self.knows_removed: Callable[[Peer, NodeId], bool] = lambda peer, node: False
+        """Whether a peer knows that a node was removed for good, so that it refuses the node's messages.
+
+        By default no node is removed for good; see `leaving`.
+        """
+        self.peers: dict[NodeId, Peer] = {}
+        self.oracle = Oracle(self.peers)
+        for node in configuration.members():
+            self.add(node, (logs or {}).get(node, ()), (hard_states or {}).get(node))
+
+    def add(self, node: NodeId, log: Iterable[Entry] = (), hard_state: HardState | None = None) -> Peer:
+        """Start a node. If it is not a member, it waits until it is added."""
+        seed = self.seed
+        # Without a seed, node 2 times out one tick after node 1, node 3 one tick after node 2, and so on.
+        jitter = (lambda n: (node - 1) % n) if seed is None else Random(f"{seed}/{node}").randrange
+        peer = Peer(node, self.founded, log=log, hard_state=hard_state, jitter=jitter, **self.settings)
+        peer.on_ready = self.oracle.on_ready
+        peer.on_apply = self.oracle.on_apply
+        peer.on_restored = self.oracle.on_restored
+        peer.on_changed = self.oracle.on_changed
+        peer.on_moved = self.oracle.look
+        peer.on_transition = self.oracle.on_transition
+        peer.on_message = self._send
+        self.peers[node] = peer
+        self.oracle.started(peer)
+        return peer
+
+    def __getitem__(self, node: NodeId) -> Peer:
+        return self.peers[node]
+
+    def _send(self, peer: Peer, message: Message) -> None:
+        self.oracle.on_message(peer, message)
+        if isinstance(message, InstallSnapshot):
+            if message.snapshot == peer.disk.snapshot:
+                self.streams.append((message, peer.disk.content))
+            else:  # the sender has replaced this snapshot by a newer one, so it cannot send it any more
+                peer.raw.report_snapshot(message.receiver, False)
+        else:
+            self.network.append(message)
+
+    # Events.
+
+    def elect(self, node: NodeId) -> "CoreCluster":
+        """Let the node campaign and win, then deliver everything."""
+        self[node].campaign()
+        self.settle()
+        assert self[node].role is Role.LEADER, f"{node} was not elected: {self}"
+        return self
+
+    def tick(self, count: int = 1, only: Iterable[NodeId] | None = None) -> None:
+        """Tick all nodes, or only these, and deliver everything after each tick."""
+        for _ in range(count):
+            for node in self.peers if only is None else only:
+                if self[node].is_up:
+                    self[node].tick()
+            self.settle()
+
+    def settle(self) -> None:
+        """Deliver messages and complete writes until nothing is left."""
+        self._work()
+        for _ in range(SETTLE_LIMIT):
+            if self.network:
+                self.deliver(0)
+            elif self.streams:
+                self.end_stream(0)
+                self._work()
+            else:
+                for peer in self._up():
+                    self.oracle.look(peer)
+                return
+        raise AssertionError(f"the nodes never stop sending messages: {self.network[:10]}")
+
+    def _work(self) -> None:
+        for peer in self._up():
+            peer.work()
+
+    def deliver(self, position: int) -> None:
+        """Deliver one message, unless it is lost."""
+        message = self.network.pop(position)
+        if not self.is_unreachable(message):
+            self[message.receiver].step(message)
+
+    def end_stream(self, position: int, *, breaks: bool = False) -> None:
+        """Deliver a snapshot, unless its stream breaks, and tell the sender the result."""
+        message, content = self.streams.pop(position)
+        sender, receiver = self[message.sender], self[message.receiver]
+        arrives = not (breaks or self.is_unreachable(message) or not sender.is_up)
+        if arrives:
+            receiver.receive(message, content)
+        if sender.is_up:
+            sender.raw.report_snapshot(message.receiver, arrives)
+
+    def is_unreachable(self, message: Message) -> bool:
+        """Return whether the message would be lost if it were delivered now."""
+        peer = self.peers.get(message.receiver)
+        if peer is None or not peer.is_up or (message.sender, message.receiver) in self.cuts:
+            return True
+        return self.is_lost(message) or self.knows_removed(peer, message.sender)
+
+    def propose(self, node: NodeId, *datas: bytes) -> None:
+        self[node].propose(*datas)
+        self.settle()
+
+    def change(self, node: NodeId, *changes: str) -> Proposed:
+        """Let the node propose a change of the membership in the notation of `change_of`, then deliver everything."""
+        proposed = self[node].change(*changes)
+        self.settle()
+        return proposed
+
+    def read(self, node: NodeId, context: ReadContext) -> None:
+        """Request a read. The oracle checks that the answer covers everything that is committed now."""
+        self[node].raw.read_index(context)
+        self.oracle.read_asked(self[node], context)
+        self.settle()
+
+    def cut(self, sender: NodeId, receiver: NodeId) -> None:
+        """Lose all messages in this direction."""
+        self.cuts.add((sender, receiver))
+
+    def isolate(self, *nodes: NodeId) -> None:
+        """Cut these nodes off from the others in both directions."""
+        for inside in nodes:
+            for outside in self.peers.keys() - set(nodes):
+                self.cut(inside, outside)
+                self.cut(outside, inside)
+
+    def heal(self) -> None:
+        self.cuts.clear()
+        self.is_lost = lambda message: False
+
+    def crash(self, *nodes: NodeId) -> None:
+        for node in nodes:
+            self[node].crash()
+
+    def restart(self, *nodes: NodeId) -> None:
+        for node in nodes:
+            self[node].start()
+            self.oracle.started(self[node])
+
+    # State.
+
+    def _up(self) -> list[Peer]:
+        return [peer for peer in self.peers.values() if peer.is_up]
+
+    def leaders(self) -> list[NodeId]:
+        """Return the nodes that have the role of leader, sorted by term."""
+        leaders = [peer for peer in self._up() if peer.role is Role.LEADER]
+        return [peer.id for peer in sorted(leaders, key=lambda peer: peer.term)]
+
+    def terms(self) -> dict[NodeId, int]:
+        return {node: peer.term for node, peer in self.peers.items()}
+
+    def logs_agree(self, nodes: Iterable[NodeId] | None = None) -> bool:
+        """Return whether all running nodes (or these) have the same log, completely committed."""
+        peers = self._up() if nodes is None else [self[node] for node in nodes]
+        logs = [peer.raw.state.log for peer in peers]
+        # If the last entries are equal, the whole logs are equal: the oracle checks that.
+        ends = {(log.last_index, log.last_term) for log in logs}
+        return len(ends) == 1 and all(log.commit == log.last_index for log in logs)
+
+    def __repr__(self) -> str:
+        return "; ".join(
+            f"{peer.id}{'' if peer.is_up else ' (down)'} {peer.role} t{peer.term} commit {peer.commit} of "
+            f"{_in_runs(peer.terms)} {peer.configuration}"
+            for peer in self.peers.values()
+        )
+
+
+def _in_runs(terms: Iterable[int]) -> str:
+    """Format the terms of a log briefly: [1x20, 2] means 20 entries of term 1, then one of term 2."""
+    runs = [(term, len(list(run))) for term, run in groupby(terms)]
+    return "[" + ", ".join(f"{term}x{count}" if count > 1 else str(term) for term, count in runs) + "]"

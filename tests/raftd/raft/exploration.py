@@ -1,0 +1,379 @@
+"""Checks every history of a tiny cluster: a breadth-first search over its states, with the real Raft core.
+
+A history is any sequence of these events: a node campaigns, the leader receives a proposal, a message arrives or is
+lost, a node crashes. A crash can also happen after a node has received a message, before its disk has written anything.
+Messages can arrive in any order. Terms, proposals, losses and crashes are limited. There are no ticks and so no
+heartbeats: they only repeat lost messages, which matters for progress and not for safety.
+
+States that differ only in the names of the nodes count as one (symmetry), and so do states that differ only in values
+without any effect. ``scripts/explore`` searches all states within the limits of ``Bound``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import pickle
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import permutations
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from raftd.raft.messages import Message
+from raftd.raft.raw_node import RawNode
+from raftd.raft.types import Config, Configuration, HardState, NodeId, Role
+from tests.raftd.raft import invariants
+from tests.raftd.raft.memory_log import MemoryLog
+
+NODES = (1, 2, 3)
+CONFIGURATION = Configuration(NODES)
+NAMINGS = [dict(zip((0, *NODES), (0, *order), strict=True)) for order in permutations(NODES)]
+
+Log = tuple[tuple[int, bytes], ...]
+
+
+@dataclass(frozen=True)
+class Bound:
+    """The limits of the search. ``states`` is the maximum number of states."""
+
+    terms: int = 2
+    proposals: int = 2
+    losses: int = 1
+    crashes: int = 1
+    states: int = 3_000_000
+
+
+class Violation(AssertionError):
+    """A safety property of the Raft paper does not hold."""
+
+
+class State(NamedTuple):
+    """A state of the cluster, with all leaders and commits so far. Nodes and messages are stored as numbers."""
+
+    nodes: tuple[int, ...]
+    network: tuple[int, ...]
+    proposals: int
+    losses: int
+    crashes: int
+    leaders: tuple[tuple[int, NodeId], ...]
+    """(term, leader of the term)."""
+    committed: Log
+    """The longest prefix of the log that any node has known to be committed."""
+
+
+def _no_jitter(bound: int) -> int:
+    return 0 * bound
+
+
+def _fresh(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
+    config = Config(id=node, jitter=_no_jitter, pre_vote=False, check_quorum=False)
+    return RawNode(config, CONFIGURATION, hard_state, log)
+
+
+class Facts(NamedTuple):
+    """The values of one node that affect what it does next."""
+
+    id: NodeId
+    term: int
+    vote: NodeId
+    role: Role
+    leader: NodeId
+    commit: int
+    log: Log
+    votes: tuple[tuple[NodeId, bool], ...]
+    progress: tuple[tuple[NodeId, Any], ...]
+
+
+def _facts(raw: RawNode) -> Facts:
+    state = raw.state
+    entries, _ = state.log.slice(1, state.log.last_index + 1, 10**9)
+    progress = [
+        (
+            node,
+            (
+                p.state.value,
+                p.match_index,
+                p.next_index,
+                p.probe_sent,
+                p.sent_commit,
+                p.wanted_commit,
+                p.watched,
+                tuple(p.inflights._window),
+            ),
+        )
+        for node, p in state.tracker.progress.items()
+    ]
+    return Facts(
+        state.id,
+        state.term,
+        state.vote,
+        state.role,
+        state.leader,
+        state.log.commit,
+        tuple((entry.term, entry.data) for entry in entries),
+        tuple(sorted(state.tracker.votes.items())),
+        tuple(sorted(progress)),
+    )
+
+
+def _renamed(facts: Facts, names: dict[NodeId, NodeId]) -> Facts:
+    return facts._replace(
+        id=names[facts.id],
+        vote=names[facts.vote],
+        leader=names[facts.leader],
+        votes=tuple(sorted((names[node], vote) for node, vote in facts.votes)),
+        progress=tuple(sorted((names[node], progress) for node, progress in facts.progress)),
+    )
+
+
+class Numbers:
+    """Replaces values by numbers, which are faster to store and to compare.
+
+    A value contains ids of nodes, so it becomes another value, with another number, if the nodes are renamed.
+    """
+
+    def __init__(self, rename: Callable[[Any, dict[NodeId, NodeId]], Any]) -> None:
+        self._rename = rename
+        self._numbers: dict[Any, int] = {}
+        self._renamed: dict[int, tuple[int, ...]] = {}
+        self.values: list[Any] = []
+
+    def of(self, value: Any) -> int:
+        """Return the number that stands for this value. A new value gets the next free number."""
+        number = self._numbers.setdefault(value, len(self.values))
+        if number == len(self.values):
+            self.values.append(value)
+        return number
+
+    def under_each_naming(self, number: int) -> tuple[int, ...]:
+        """Rename the nodes in a state or message in every possible way (`NAMINGS`); return the numbers of the results.
+
+        Args:
+            number: stands for the state or message.
+        """
+        if number not in self._renamed:
+            value = self.values[number]
+            self._renamed[number] = tuple(self.of(self._rename(value, names)) for names in NAMINGS)
+        return self._renamed[number]
+
+
+Step = tuple[int, tuple[int, ...]]
+"""The result of an event on one node: its new state and the messages that it has sent, all as numbers."""
+
+
+class Exploration:
+    """The search: the states that were found, and the Raft core of each node in them."""
+
+    def __init__(self, bound: Bound) -> None:
+        self.bound = bound
+        self._facts = Numbers(_renamed)
+        self._messages = Numbers(
+            lambda message, names: replace(
+                message, sender=names[message.sender], receiver=names[message.receiver]
+            )
+        )
+        self._cores: dict[int, bytes] = {}
+        self._steps: dict[tuple[int, str, int], Step | None] = {}
+        self.seen: set[int] = set()
+        """Hashes of the states.
+
+        The probability that any two of a million states have the same hash is about one in thirty million.
+        """
+        self.transitions = 0
+        self.depth = 0
+        self.left_open = 0
+        """States whose successors were not checked, because the maximum number of states was reached."""
+
+    def run(self) -> None:
+        """Check every state within the limits of `bound`. Raises Violation."""
+        start = State(
+            tuple(self._keep(_fresh(node, HardState(), MemoryLog())) for node in NODES), (), 0, 0, 0, (), ()
+        )
+        self.seen.add(self._canonical(start))
+        level = [start]
+        while level:
+            below: list[State] = []
+            for position, state in enumerate(level):
+                if len(self.seen) >= self.bound.states:
+                    self.left_open = len(level) - position + len(below)
+                    return
+                below += self._new_successors(state)
+            level = below
+            self.depth += bool(level)
+
+    def _new_successors(self, state: State) -> list[State]:
+        new = []
+        for successor in self._successors(state):
+            self.transitions += 1
+            canonical = self._canonical(successor)
+            if canonical not in self.seen:
+                self.seen.add(canonical)
+                new.append(self._checked(successor))
+        return new
+
+    def _canonical(self, state: State) -> int:
+        """Return a hash that is equal for states that differ only in the names of the nodes."""
+        nodes = [self._facts.under_each_naming(number) for number in state.nodes]
+        network = [self._messages.under_each_naming(number) for number in state.network]
+        least = min(
+            (
+                tuple(sorted(each[i] for each in nodes)),
+                tuple(sorted(each[i] for each in network)),
+                tuple((term, names[leader]) for term, leader in state.leaders),
+                state.proposals,
+                state.losses,
+                state.crashes,
+                state.committed,
+            )
+            for i, names in enumerate(NAMINGS)
+        )
+        return hash(least)
+
+    # Events.
+
+    def _successors(self, state: State) -> Iterator[State]:
+        bound = self.bound
+        for position, number in enumerate(state.nodes):
+            facts: Facts = self._facts.values[number]
+            if facts.role is not Role.LEADER and facts.term < bound.terms:
+                yield from self._acts(state, position, "campaign", 0)
+            if facts.role is Role.LEADER and state.proposals < bound.proposals:
+                yield from self._acts(
+                    state._replace(proposals=state.proposals + 1), position, "propose", state.proposals
+                )
+            if state.crashes < bound.crashes:
+                yield from self._acts(state._replace(crashes=state.crashes + 1), position, "crash", 0)
+        for at, message in enumerate(state.network):
+            if at and state.network[at - 1] == message:
+                continue  # this is a copy of the previous message
+            rest = state._replace(network=state.network[:at] + state.network[at + 1 :])
+            if state.losses < bound.losses:
+                yield rest._replace(losses=state.losses + 1)
+            position = NODES.index(self._messages.values[message].receiver)
+            yield from self._acts(rest, position, "step", message)
+            if state.crashes < bound.crashes:
+                broken = rest._replace(crashes=state.crashes + 1)
+                yield from self._acts(broken, position, "step and crash", message)
+
+    def _acts(self, state: State, position: int, kind: str, argument: int) -> Iterator[State]:
+        before = state.nodes[position]
+        step = (before, kind, argument)
+        if step not in self._steps:
+            self._steps[step] = self._act(before, kind, argument)
+        outcome = self._steps[step]
+        if outcome is None:
+            return
+        after, left = outcome
+        nodes = (*state.nodes[:position], after, *state.nodes[position + 1 :])
+        yield state._replace(nodes=nodes, network=tuple(sorted((*state.network, *left))))
+
+    def _act(self, node: int, kind: str, argument: int) -> Step | None:
+        raw = self._core(node)
+        left: list[Message] = []
+        match kind:
+            case "campaign":
+                raw.campaign()
+            case "propose":
+                raw.propose(b"%d" % argument)
+            case "crash":
+                return self._keep(_restarted(raw)), ()
+            case "step":
+                raw.step(self._messages.values[argument])
+            case "step and crash":
+                lost = self._core(node)
+                lost.step(self._messages.values[argument])
+                while lost.has_ready():
+                    left += lost.ready().messages
+                return self._keep(_restarted(raw)), tuple(map(self._messages.of, left))
+        _work(raw, left)
+        return self._keep(raw), tuple(map(self._messages.of, left))
+
+    def _core(self, number: int) -> RawNode:
+        raw: RawNode = pickle.loads(self._cores[number])
+        return raw
+
+    def _keep(self, raw: RawNode) -> int:
+        invariants.check(raw)
+        number = self._facts.of(_facts(raw))
+        self._cores.setdefault(number, pickle.dumps(raw))
+        return number
+
+    # Invariants.
+
+    def _checked(self, state: State) -> State:
+        """Check the invariants. Raises Violation.
+
+        Return the state with ``leaders`` and ``committed`` extended by what its nodes know now.
+        """
+        every: list[Facts] = [self._facts.values[number] for number in state.nodes]
+        leaders, committed = dict(state.leaders), state.committed
+        for facts in every:
+            prefix = facts.log[: facts.commit]
+            longer, shorter = sorted((prefix, committed), key=len, reverse=True)
+            if longer[: len(shorter)] != shorter:
+                raise Violation(f"StateMachineSafety: {prefix} and {committed} are both committed")
+            committed = longer
+        for facts in every:
+            if facts.role is Role.LEADER:
+                if leaders.setdefault(facts.term, facts.id) != facts.id:
+                    raise Violation(f"OneLeaderPerTerm: {leaders[facts.term]} and {facts.id} in {facts.term}")
+                old = tuple(entry for entry in committed if entry[0] < facts.term)
+                if facts.log[: len(old)] != old:
+                    raise Violation(f"LeaderComplete: {facts} lacks some of {old}")
+        for one in every:
+            for other in every:
+                shared = min(len(one.log), len(other.log))
+                same = [i for i in range(shared) if one.log[i][0] == other.log[i][0]]
+                if same and one.log[: same[-1] + 1] != other.log[: same[-1] + 1]:
+                    raise Violation(f"LogMatching: {one.log} and {other.log}")
+        return state._replace(leaders=tuple(sorted(leaders.items())), committed=committed)
+
+
+def _work(raw: RawNode, left: list[Message]) -> None:
+    """Write and apply everything at once, like a node with a fast disk. Add the sent messages to ``left``."""
+    reader = raw.state.log._reader
+    assert isinstance(reader, MemoryLog)
+    while raw.has_ready():
+        ready = raw.ready()
+        left += ready.messages
+        reader.write(ready.entries)
+        left += ready.messages_after_persist
+        raw.persisted(ready.number)
+        if ready.committed_entries:
+            raw.applied(ready.committed_entries[-1].index)
+
+
+def _restarted(raw: RawNode) -> RawNode:
+    """Restart a core from its disk. Assume that the crash has lost the commit index: Raft does not rely on it."""
+    reader = raw.state.log._reader
+    assert isinstance(reader, MemoryLog)
+    hard_state = HardState(raw.state.term, raw.state.vote, 0)
+    return _fresh(raw.state.id, hard_state, MemoryLog(reader.held))
+
+
+def main() -> None:
+    """Explore, and print how many states were checked."""
+    parser = argparse.ArgumentParser(
+        description="Check every history of three Raft cores within these limits."
+    )
+    for name, value in vars(Bound()).items():
+        parser.add_argument(f"--{name}", type=int, default=value)
+    exploration = Exploration(Bound(**vars(parser.parse_args())))
+    began = time.monotonic()
+    exploration.run()
+    took = time.monotonic() - began
+    end = (
+        f"stopped at the limit with {exploration.left_open} states unexplored"
+        if exploration.left_open
+        else "complete"
+    )
+    print(
+        f"{exploration.bound}: {len(exploration.seen)} states, {exploration.transitions} transitions, "
+        f"depth {exploration.depth}, {end}; {took:.0f} s"
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,289 @@
+"""Records the steps of a ``CoreCluster``, for transcripts (``scenario``) and pictures (``diagrams``)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from raftd.raft.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+)
+from raftd.raft.ready import Ready, Transition
+from raftd.raft.types import (
+    ROLE_CHANGES,
+    Configuration,
+    Entry,
+    EntryType,
+    Event,
+    HardState,
+    NodeId,
+    ReadContext,
+)
+from tests.raftd.raft.cluster import CoreCluster
+from tests.raftd.raft.peer import Peer
+
+
+@dataclass(frozen=True)
+class Arrived:
+    """A message arrived, or was lost."""
+
+    message: Message
+    lost: bool
+
+
+@dataclass(frozen=True)
+class Traced:
+    """An event in the trace."""
+
+    transition: Transition
+
+
+@dataclass(frozen=True)
+class Committed:
+    """A node has raised its commit index."""
+
+    node: NodeId
+    index: int
+
+
+@dataclass(frozen=True)
+class Wrote:
+    """A slow disk has completed a write."""
+
+    node: NodeId
+    ready: Ready
+
+
+@dataclass(frozen=True)
+class Answered:
+    """A read was answered or dropped."""
+
+    node: NodeId
+    context: str
+    index: int | None
+
+
+@dataclass(frozen=True)
+class Note:
+    """A step that has no class of its own, as text."""
+
+    words: str
+
+
+Step = Arrived | Traced | Committed | Wrote | Answered | Note
+
+
+class Recorded(CoreCluster):
+    """A cluster that records its steps."""
+
+    def __init__(self, voters: int, **settings: Any) -> None:
+        self.steps: list[Step] = []
+        self._known: dict[NodeId, int] = {}
+        self.broken_streams = 0
+        """How many of the next snapshots fail while they are sent."""
+        self.delivers = True
+        """Whether `settle` delivers messages. If not, it leaves them in the network, and sets `is_unsettled`."""
+        self.is_unsettled = False
+        self.sent_count = 0
+        self._numbers: dict[int, int] = {}
+        """``id(message)`` -> its number. Two messages can be equal, so they cannot be the keys."""
+        super().__init__(voters, **settings)
+
+    def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
+        peer = super().add(node, log, hard_state)
+        watch, look = peer.on_transition, peer.on_moved
+        self._known[node] = peer.commit
+
+        def on_transition(who: Peer, transition: Transition) -> None:
+            self.steps.append(Traced(transition))
+            watch(who, transition)
+
+        def on_moved(who: Peer) -> None:
+            look(who)
+            self._look(who)
+
+        peer.on_transition, peer.on_moved = on_transition, on_moved
+        return peer
+
+    def _send(self, peer: Peer, message: Message) -> None:
+        self.sent_count += 1
+        self._numbers[id(message)] = self.sent_count
+        super()._send(peer, message)
+
+    def in_flight(self) -> dict[int, Message]:
+        """Return the messages by their numbers, in the order in which `settle` would deliver them."""
+        messages = [*self.network, *(message for message, _ in self.streams)]
+        return {self._numbers[id(message)]: message for message in messages}
+
+    def end_flight(self, number: int, *, lost: bool = False) -> None:
+        """Deliver or lose the message or the snapshot with this number."""
+        position = list(self.in_flight()).index(number)
+        if position >= len(self.network):
+            self.end_stream(position - len(self.network), breaks=lost)
+            self._work()
+        elif lost:
+            self.steps.append(Arrived(self.network.pop(position), lost=True))
+        else:
+            self.deliver(position)
+
+    def deliver(self, position: int) -> None:
+        message = self.network[position]
+        self.steps.append(Arrived(message, self.is_unreachable(message)))
+        super().deliver(position)
+        self.look_at_all()
+
+    def end_stream(self, position: int, *, breaks: bool = False) -> None:
+        message, _ = self.streams[position]
+        if self.broken_streams:
+            self.broken_streams -= 1
+            breaks = True
+        lost = breaks or self.is_unreachable(message) or not self[message.sender].is_up
+        self.steps.append(Arrived(message, lost))
+        super().end_stream(position, breaks=breaks)
+
+    def settle(self) -> None:
+        if self.delivers:
+            super().settle()
+        else:
+            self._work()
+        self.is_unsettled = not self.delivers
+        self.look_at_all()
+
+    def look_at_all(self) -> None:
+        """Record what has changed on every node."""
+        for peer in self._up():
+            self._look(peer)
+
+    def _look(self, peer: Peer) -> None:
+        if peer.commit > self._known[peer.id]:
+            self._known[peer.id] = peer.commit
+            self.steps.append(Committed(peer.id, peer.commit))
+        for context, index in peer.reads.items():
+            self.steps.append(Answered(peer.id, _name_of(context), index))
+        for context in peer.reads_dropped:
+            self.steps.append(Answered(peer.id, _name_of(context), None))
+        peer.reads.clear()
+        peer.reads_dropped.clear()
+
+    def restart(self, *nodes: NodeId) -> None:
+        for node in nodes:
+            self._known[node] = self[node].disk.hard_state.commit
+        super().restart(*nodes)
+
+
+# Formatting.
+
+
+def _name_of(context: ReadContext) -> str:
+    return context.decode() if isinstance(context, bytes) else str(context)
+
+
+def at(entry: Entry) -> str:
+    """Format an entry: 3@2 "x" is entry 3 of term 2."""
+    if entry.type is EntryType.CONF_CHANGE:
+        return f"{entry.index}@{entry.term} [{entry.data.decode() or 'leave joint'}]"
+    # Entries of the initial log have only their index and term as data, for example "3@2". Do not print this twice.
+    own = f"{entry.index}@{entry.term}"
+    data = entry.data.decode()
+    return own if data in ("", own) else f"{own} {data}"
+
+
+def kind_of(message: Message) -> str:
+    """Return the type of a message. Heartbeats and pre-votes have types of their own here."""
+    name = type(message).__name__
+    if isinstance(message, RequestVote | RequestVoteReply) and message.pre_vote:
+        return name.replace("RequestVote", "PreVote")
+    if isinstance(message, AppendEntries | AppendEntriesReply) and message.heartbeat:
+        return name.replace("AppendEntries", "Heartbeat")
+    return name
+
+
+def content_of(message: Message) -> str:
+    """Format the contents of a message except its term."""
+    match message:
+        case RequestVote():
+            log = f"log ends at {message.last_log_index}@{message.last_log_term}"
+            return log + (", requested by the leader" if message.transfer else "")
+        case RequestVoteReply():
+            known = f", {message.commit}@{message.commit_term} is committed" if message.commit else ""
+            return ("granted" if message.granted else "refused") + known
+        case AppendEntries():
+            read = f", round {message.round}" if message.round else ""
+            if message.heartbeat:
+                return f"commit {message.leader_commit}{read}"
+            entries = ": " + ", ".join(map(at, message.entries)) if message.entries else ""
+            after = f"after {message.prev_log_index}@{message.prev_log_term}"
+            return f"{after}{entries}; commit {message.leader_commit}{read}"
+        case AppendEntriesReply():
+            read = f", round {message.round}" if message.round else ""
+            if message.lost_entries:
+                return f"no {message.reject_index}, entries are lost"
+            if not message.success:
+                hint = f"{message.hint_index}@{message.hint_term}"
+                return f"no {message.reject_index}, at most {hint}{read}"
+            return (
+                read.removeprefix(", ") or "ok" if message.heartbeat else f"match {message.match_index}{read}"
+            )
+        case InstallSnapshot():
+            return f"up to {message.snapshot.index}@{message.snapshot.term}"
+        case InstallSnapshotReply():
+            return f"match {message.match_index}" if message.success else "stale"
+        case TimeoutNow():
+            return ""
+
+
+def members_of(configuration: Configuration) -> str:
+    """Format a configuration: "voters 1 2 3 and 1 4 5, learners 6"; the second list is the previous configuration."""
+    words = "voters " + " ".join(map(str, configuration.voters))
+    if configuration.outgoing:
+        words += " and " + " ".join(map(str, configuration.outgoing))
+    if configuration.learners:
+        words += ", learners " + " ".join(map(str, configuration.learners))
+    return words
+
+
+def _line_of_event(transition: Transition) -> str:
+    event = transition.event
+    words = f"{transition.node} {event}"
+    if event in ROLE_CHANGES:
+        return f"{words}: {transition.role} in term {transition.term}"
+    if event is Event.CONFIGURATION_CHANGED:
+        return f"{words}: {members_of(transition.configuration)}"
+    if event is Event.TRANSFER_STARTED:
+        return f"{words} to {transition.transfer_target}"
+    if event is Event.STARTED:
+        return f"{words} in term {transition.term}, log ends at {transition.last_index}"
+    return words
+
+
+def as_line(step: Step) -> str:
+    """Format a step as one line of a transcript."""
+    match step:
+        case Arrived(message, lost):
+            arrow = "-x" if lost else "->"
+            words = f"{message.sender} {arrow} {message.receiver}  {kind_of(message)} term {message.term}"
+            content = content_of(message)
+            return f"{words}, {content}" if content else words
+        case Traced(transition):
+            return _line_of_event(transition)
+        case Committed(node, index):
+            return f"{node} commits {index}"
+        case Wrote(node, ready):
+            parts = [at(entry) for entry in ready.entries]
+            if ready.snapshot is not None:
+                parts.append(f"the snapshot up to {ready.snapshot.index}")
+            if ready.hard_state is not None:
+                state = ready.hard_state
+                parts.append(f"term {state.term}, vote {state.vote}, commit {state.commit}")
+            return f"{node} has written " + "; ".join(parts or ["nothing new"])
+        case Answered(node, context, index):
+            return f"{node} " + (f"answers {context} at {index}" if index is not None else f"drops {context}")
+        case Note(words):
+            return words

@@ -1,0 +1,91 @@
+"""The soak test with nodes that are removed for good, as in a real cluster (``raftd.leader.membership``).
+
+In `soak`, all nodes still accept messages from a removed node, and it may join again. In a real cluster it cannot:
+nodes that know about its removal refuse its messages, and its process ends when a majority of the remaining voters has
+refused it. The removed node may have been the only one that knew that its removal is committed. The others then still
+count it as a voter, and may need its vote to elect a leader. So it must not end before they know about the removal.
+
+`leave(seed)` is one run; the same seed gives the same run. For a long test: ``python -m tests.raftd.raft.removal_soak 0 10000``.
+"""
+
+import sys
+from collections import Counter, defaultdict
+
+from raftd.raft.types import Entry, NodeId
+from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.soak import Soak, main, outcome_of
+
+CHANGES = ("+", "-", "-+", "-+")
+"""The possible changes, as signs for `change_of`: "+" adds a node, "-" removes one, and "-+" does both. "-+" is listed
+twice, so that it is chosen more often."""
+
+
+class Leaving(Soak):
+    """One run on a small cluster whose operator mostly removes nodes."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, busy=True)
+        self.removed_at: dict[NodeId, int] = {}
+        """Index of the entry that removed each node."""
+        self.ended: set[NodeId] = set()
+        """Removed nodes whose process has ended. They never start again."""
+        self._members = set(self.cluster.founded.members())
+        self._last_change = 0
+        self._known_by: defaultdict[tuple[NodeId, int], set[NodeId]] = defaultdict(set)
+        """(removed node, its number of starts) -> the nodes that know about its removal."""
+        self.cluster.knows_removed = self._knows_removed
+        for peer in self.cluster.peers.values():
+            peer.on_changed = self._changed
+
+    def _changed(self, peer: Peer, entry: Entry) -> None:
+        self.cluster.oracle.on_changed(peer, entry)
+        if entry.index > self._last_change:  # this node is the first that applies this change of the members
+            members = set(peer.configuration.members())
+            self.removed_at |= dict.fromkeys(self._members - members, entry.index)
+            self._members, self._last_change = members, entry.index
+
+    def _knows_removed(self, peer: Peer, node: NodeId) -> bool:
+        return node in self.removed_at and len(peer.applied) >= self.removed_at[node]
+
+    def _changes(self, leader: Peer) -> list[str]:
+        there = [node for node in sorted(self.cluster.peers) if not self._knows_removed(leader, node)]
+        signs = self.random.choice(CHANGES)
+        nodes = self.random.sample(there, min(len(there), len(signs)))
+        return [f"{sign}{node}" for sign, node in zip(signs, nodes, strict=False)]
+
+    def _down(self) -> list[NodeId]:
+        return [node for node in super()._down() if node not in self.ended]
+
+    def _tick(self) -> None:
+        super()._tick()
+        self._stop_removed()
+
+    def _stop_removed(self) -> None:
+        """Stop each removed node when a majority of the voters in its own configuration refuses its messages."""
+        for node in self.removed_at:
+            peer = self.cluster[node]
+            if not peer.is_up:
+                continue
+            known_by = self._known_by[node, peer.start_count]
+            known_by |= {
+                other.id
+                for other in self._up()
+                if self._knows_removed(other, node) and (node, other.id) not in self.cluster.cuts
+            }
+            voters = set(peer.configuration.all_voters()) - {node}
+            if known_by and (not voters or len(voters & known_by) > len(voters) // 2):
+                peer.crash(keep_unsynced=self.random.random() < 0.5)
+                self.ended.add(node)
+                self.happened["ended"] += 1
+
+
+def leave(seed: int, steps: int = 1000) -> Counter[str]:
+    """Do one run with this seed, and return how often each rare event happened.
+
+    Long runs test little more, because few nodes are left to remove.
+    """
+    return outcome_of(Leaving(seed), steps)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:], leave)

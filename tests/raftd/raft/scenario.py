@@ -1,0 +1,309 @@
+"""Scenarios as text: commands for a test cluster, and under each command what it causes.
+
+A scenario is a file in ``scenarios/``. A line without indentation is a command, an indented line is an effect, and
+``#`` begins a comment. ``oracle`` checks the safety properties of the Raft paper in every scenario::
+
+    python -m tests.raftd.raft.scenario FILE...      run them and print their transcripts
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from raftd.errors import RaftdError
+from raftd.raft.messages import AppendEntries, Message
+from raftd.raft.progress import ProgressState
+from raftd.raft.types import Entry, Event, HardState, NodeId, Role
+from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.recording import Arrived, Note, Recorded, Step, Traced, Wrote, as_line, kind_of
+
+INDENT = "    "
+
+
+class Interpreter:
+    """Runs the commands of one scenario. Each method ``_do_NAME`` is a command."""
+
+    def __init__(self) -> None:
+        self._voters = 3
+        self._learners: list[NodeId] = []
+        self._logs: dict[NodeId, list[Entry]] = {}
+        self._hard_states: dict[NodeId, HardState] = {}
+        self._settings: dict[str, Any] = {}
+        self._cluster: Recorded | None = None
+        self._lost: dict[tuple[NodeId, NodeId], set[str]] = {}
+        self._withheld: dict[NodeId, int] = {}
+        self.steps: list[tuple[str, list[Step]]] = []
+        """Each command, and the steps that it caused."""
+
+    @property
+    def cluster(self) -> Recorded:
+        """The cluster, created when it is first used."""
+        if self._cluster is None:
+            self._cluster = Recorded(
+                self._voters,
+                learners=self._learners,
+                logs=self._logs,
+                hard_states=self._hard_states,
+                **self._settings,
+            )
+            self._cluster.steps.clear()
+        return self._cluster
+
+    def run(self, command: str) -> list[str]:
+        """Run a command; return the lines of the transcript."""
+        quietly = command.startswith("quietly ")
+        name, *words = shlex.split(command.removeprefix("quietly "))
+        do: Callable[..., None] = getattr(self, f"_do_{name.replace('-', '_')}")
+        try:
+            do(*words)
+        except RaftdError as refusal:
+            self.cluster.steps.append(Note(f"refused: {refusal}"))
+        steps = self._taken()
+        self.steps.append((command, steps))
+        return [as_line(step) for step in steps if not (quietly and isinstance(step, Arrived))]
+
+    def _taken(self) -> list[Step]:
+        if self._cluster is None:
+            return []
+        self._cluster.look_at_all()
+        steps, self._cluster.steps = self._cluster.steps, []
+        return steps
+
+    # Before the cluster starts.
+
+    def _do_voters(self, count: str, *settings: str) -> None:
+        self._voters = int(count)
+        for setting in settings:
+            key, _, value = setting.partition("=")
+            self._settings[key] = {"yes": True, "no": False}.get(
+                value, int(value) if value.isdigit() else value
+            )
+
+    def _do_learners(self, *nodes: str) -> None:
+        self._learners = [int(node) for node in nodes]
+
+    def _do_log(self, node: str, *terms: str) -> None:
+        self._logs[int(node)] = log_of(*map(int, terms))
+
+    def _do_term(self, term: str, *nodes: str) -> None:
+        for node in map(int, nodes):
+            self._hard_states[node] = HardState(int(term), 0, 0)
+
+    # Time, requests and membership.
+
+    def _do_tick(self, count: str = "1", *only: str) -> None:
+        self.cluster.tick(int(count), only=[int(node) for node in only] or None)
+
+    def _do_elect(self, node: str) -> None:
+        """Elect this node. The transcript shows only the result."""
+        self.cluster.elect(int(node))
+        self.cluster.look_at_all()
+        said = self.cluster.steps
+        said[:] = [step for step in said if isinstance(step, Traced) and step.transition.event is Event.WON]
+
+    def _do_campaign(self, node: str) -> None:
+        self.cluster[int(node)].campaign()
+        self.cluster.settle()
+
+    def _do_propose(self, node: str, *datas: str) -> None:
+        self.cluster.propose(int(node), *(data.encode() for data in datas))
+
+    def _do_append(self, node: str, *datas: str) -> None:
+        """Propose, but do not deliver the messages yet."""
+        self.cluster[int(node)].propose(*(data.encode() for data in datas))
+
+    def _do_read(self, node: str, *contexts: str) -> None:
+        """Request all these reads before the core's next batch of work, so that they are confirmed together."""
+        peer = self.cluster[int(node)]
+        for context in map(str.encode, contexts):
+            peer.raw.read_index(context)
+            self.cluster.oracle.read_asked(peer, context)
+        self.cluster.settle()
+
+    def _do_change(self, node: str, *changes: str) -> None:
+        self.cluster.change(int(node), *changes)
+
+    def _do_transfer(self, node: str, to: str) -> None:
+        self.cluster[int(node)].raw.transfer_leadership(int(to))
+        self.cluster.settle()
+
+    def _do_add(self, node: str) -> None:
+        self.cluster.add(int(node))
+
+    def _do_snapshot(self, node: str, keep: str = "0") -> None:
+        snapshot = self.cluster[int(node)].take_snapshot(int(keep))
+        self.cluster.steps.append(Note(f"{node} has a snapshot up to {snapshot.index}@{snapshot.term}"))
+
+    # The network.
+
+    def _do_isolate(self, *nodes: str) -> None:
+        self.cluster.isolate(*map(int, nodes))
+
+    def _do_cut(self, sender: str, receiver: str) -> None:
+        self.cluster.cut(int(sender), int(receiver))
+
+    def _do_sever(self, one: str, other: str) -> None:
+        """Cut a link in both directions."""
+        self._do_cut(one, other)
+        self._do_cut(other, one)
+
+    def _do_mend(self, one: str, other: str) -> None:
+        self.cluster.cuts -= {(int(one), int(other)), (int(other), int(one))}
+
+    def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
+        """Lose messages of these kinds in this direction; ``any`` stands for all nodes."""
+        for one in self._nodes(sender):
+            for other in self._nodes(receiver):
+                self._lost.setdefault((one, other), set()).update(kinds)
+        self.cluster.is_lost = self._is_lost
+
+    def _do_withhold(self, index: str, *nodes: str) -> None:
+        """Lose every append that would bring this entry to these nodes."""
+        self._withheld.update(dict.fromkeys(map(int, nodes), int(index)))
+        self.cluster.is_lost = self._is_lost
+
+    def _is_lost(self, message: Message) -> bool:
+        if kind_of(message) in self._lost.get((message.sender, message.receiver), ()):
+            return True
+        if not isinstance(message, AppendEntries) or message.receiver not in self._withheld:
+            return False
+        brings = message.prev_log_index + len(message.entries) >= self._withheld[message.receiver]
+        log = self.cluster[message.receiver].raw.state.log
+        return brings and log.matches(message.prev_log_index, message.prev_log_term)
+
+    def _nodes(self, node: str) -> list[NodeId]:
+        return list(self.cluster.peers) if node == "any" else [int(node)]
+
+    def _do_kill(self, node: str) -> None:
+        """Crash a node, and report to the others that its process has ended. ``crash`` does not report this."""
+        self.cluster.crash(int(node))
+        for peer in self.cluster.peers.values():
+            if peer.is_up:
+                peer.raw.report_ended(int(node))
+        self.cluster.settle()
+
+    def _do_report_ended(self, node: str, to: str) -> None:
+        """Report to one node that the process of another one has ended, even if that is wrong."""
+        self.cluster[int(node)].raw.report_ended(int(to))
+        self.cluster.settle()
+
+    def _do_break_streams(self, count: str) -> None:
+        self.cluster.broken_streams = int(count)
+
+    def _do_heal(self) -> None:
+        self._lost.clear()
+        self._withheld.clear()
+        self.cluster.heal()
+
+    def _do_deliver(self, count: str = "1") -> None:
+        for _ in range(int(count)):
+            self.cluster.deliver(0)
+
+    def _do_manual(self) -> None:
+        """From now on, commands leave their messages in the network, for ``step``, ``arrive`` and ``drop``."""
+        self.cluster.delivers = False
+
+    def _do_step(self) -> None:
+        """Deliver the oldest message. If there is none, tick until a timer ends."""
+        cluster = self.cluster
+        if numbers := list(cluster.in_flight()):
+            cluster.end_flight(numbers[0])
+            return
+        for _ in range(2 * cluster[1].config.election_ticks):
+            cluster.tick()
+            if cluster.steps or cluster.in_flight():
+                return
+
+    def _do_arrive(self, number: str) -> None:
+        """Deliver one message. The first message that was sent has the number 1."""
+        self.cluster.end_flight(int(number))
+
+    def _do_drop(self, number: str) -> None:
+        self.cluster.end_flight(int(number), lost=True)
+
+    def _do_settle(self) -> None:
+        self.cluster.settle()
+
+    # Disks.
+
+    def _do_crash(self, *nodes: str) -> None:
+        self.cluster.crash(*map(int, nodes))
+
+    def _do_restart(self, *nodes: str) -> None:
+        self.cluster.restart(*map(int, nodes))
+        self.cluster.settle()
+
+    def _do_lose_from(self, index: str, node: str) -> None:
+        """Remove the entries from this index on from the disk of a stopped node."""
+        self.cluster[int(node)].disk.lose_from(int(index))
+
+    def _do_slow(self, *nodes: str) -> None:
+        """Complete the writes of these nodes only on ``persist``."""
+        for node in map(int, nodes):
+            self.cluster[node].write_through = False
+
+    def _do_persist(self, node: str) -> None:
+        """Complete the oldest unfinished write of this node."""
+        peer = self.cluster[int(node)]
+        self.cluster.steps.append(Wrote(peer.id, peer.pending[0]))
+        peer.persist()
+        self.cluster.settle()
+
+    # Output.
+
+    def _do_show(self, *nodes: str) -> None:
+        cluster = self.cluster
+        for node in [int(node) for node in nodes] or list(cluster.peers):
+            cluster.steps.append(Note(_shown(cluster[node])))
+
+    def _do_progress(self, node: str) -> None:
+        """Print how the leader sends the log to each follower."""
+        for other in self.cluster[int(node)].raw.status().progress:
+            if other.node != int(node):
+                words = f"{other.node}: {other.state}, match {other.match_index}, next {other.next_index}"
+                if other.inflight_messages:
+                    words += f", {other.inflight_messages} in flight"
+                if other.state == ProgressState.SNAPSHOT.value:
+                    words += f", snapshot up to {other.pending_snapshot}"
+                self.cluster.steps.append(Note(words))
+
+
+def _shown(peer: Peer) -> str:
+    if not peer.is_up:
+        return f"{peer.id}: down"
+    status = peer.raw.status()
+    role = status.role if status.role is not Role.FOLLOWER else f"follower of {status.leader or 'none'}"
+    terms = " ".join(map(str, peer.terms)) or "nothing"
+    begins = f" from {status.first_index} on" if status.first_index > 1 else ""
+    return f"{peer.id}: {role} in term {status.term}, commit {status.commit}, terms{begins}: {terms}"
+
+
+def commands_of(text: str) -> Iterator[str]:
+    """Return the lines of a scenario, except the indented lines, which show the effects of the commands."""
+    return (line for line in text.splitlines() if not line.startswith(INDENT))
+
+
+def transcript(text: str) -> str:
+    """Run the commands of a scenario. Return them with the effects of each command below it."""
+    interpreter = Interpreter()
+    lines: list[str] = []
+    for line in commands_of(text):
+        lines.append(line)
+        if line and not line.startswith("#"):
+            lines += [INDENT + said for said in interpreter.run(line)]
+    return "\n".join(lines) + "\n"
+
+
+def main(files: Sequence[str]) -> None:
+    """Print the transcripts."""
+    for file in files:
+        print(transcript(Path(file).read_text(encoding="utf-8")), end="")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

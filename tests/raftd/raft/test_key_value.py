@@ -1,0 +1,22 @@
+"""The example of a key-value store, which uses the Raft core without any other part of a node."""
+
+import runpy
+from pathlib import Path
+
+import pytest
+
+EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "key_value.py"
+
+
+def test_a_write_survives_its_leader_and_the_old_leader_answers_no_read(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    runpy.run_path(str(EXAMPLE), run_name="__main__")
+    assert capsys.readouterr().out.splitlines() == [
+        "node 2 leads, and writes red: True",
+        "node 2 is cut off, and reads: None",
+        "node 1 leads, and reads: red",
+        "node 1 writes blue: True",
+        "node 2 still has: {'colour': 'red'}",
+        "node 2 is back, and has: {'colour': 'blue'}",
+    ]

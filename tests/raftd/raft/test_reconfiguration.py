@@ -1,0 +1,568 @@
+"""Changes of the membership on running clusters (thesis §4): when they are allowed, and what they cause."""
+
+import pytest
+
+from raftd.raft.membership import LEAVE_JOINT, InvalidConfChange
+from raftd.raft.messages import AppendEntries, RequestVote, RequestVoteReply, TimeoutNow
+from raftd.raft.types import (
+    Configuration,
+    Entry,
+    EntryType,
+    HardState,
+    InvariantViolation,
+    NotLeader,
+    Role,
+    UncommittedLimit,
+)
+from tests.raftd.raft.changes import change_of
+from tests.raftd.raft.cluster import CoreCluster
+from tests.raftd.raft.memory_log import log_of
+from tests.raftd.raft.peer import Peer
+
+THREE = Configuration((1, 2, 3))
+
+
+def configurations(cluster: CoreCluster) -> set[Configuration]:
+    return {peer.configuration for peer in cluster.peers.values() if peer.is_up}
+
+
+def changes_in(peer: Peer) -> list[bytes]:
+    return [entry.data for entry in peer.applied if entry.type is EntryType.CONF_CHANGE]
+
+
+def grown(*added: int) -> CoreCluster:
+    """Return a cluster of 1..3, led by 1, with these other nodes running but not added yet."""
+    cluster = CoreCluster(3).elect(1)
+    for node in added:
+        cluster.add(node)
+    return cluster
+
+
+def test_a_node_is_added_as_a_learner_and_promoted_and_votes_then() -> None:
+    cluster = grown(4)
+    cluster.propose(1, b"x")
+    cluster.change(1, "~4")
+    assert configurations(cluster) == {Configuration((1, 2, 3), (4,))}
+    assert cluster[4].terms == [1, 1, 1]
+    cluster.change(1, "+4")
+    assert configurations(cluster) == {Configuration((1, 2, 3, 4))}
+    cluster.crash(2)
+    cluster.propose(1, b"y")
+    assert cluster[1].commit == 5
+    cluster.crash(3)
+    cluster.propose(1, b"z")
+    assert cluster[1].commit == 5  # two of four nodes are not a majority
+
+
+def test_a_cluster_grows_to_five_and_shrinks_to_one_without_a_new_leader() -> None:
+    cluster = CoreCluster(1).elect(1)
+    for node in (2, 3, 4, 5):
+        cluster.add(node)
+        cluster.change(1, f"~{node}")
+        cluster.change(1, f"+{node}")
+        cluster.propose(1, b"%d" % node)
+    cluster.tick()
+    assert configurations(cluster) == {Configuration((1, 2, 3, 4, 5))}
+    assert cluster.logs_agree()
+    for node in (5, 4, 3, 2):
+        cluster.change(1, f"-{node}")
+        cluster.crash(node)
+        cluster.tick(30)
+    assert cluster.leaders() == [1]
+    assert (cluster[1].configuration, cluster[1].term) == (Configuration((1,)), 1)
+
+
+def test_a_change_takes_effect_when_it_is_applied_and_not_before() -> None:
+    cluster = grown(4)
+    cluster.isolate(1)
+    cluster.change(1, "+4")
+    assert cluster[1].terms == [1, 1]
+    assert cluster[1].configuration == THREE
+    cluster.heal()
+    cluster.tick(2)
+    assert configurations(cluster) == {Configuration((1, 2, 3, 4))}
+
+
+def test_a_second_change_before_the_first_is_applied_becomes_an_empty_entry() -> None:
+    cluster = grown(4, 5)
+    first = cluster[1].change("+4")
+    second = cluster[1].change("+5")
+    cluster.settle()
+    assert [(e.type, e.data) for e in cluster[1].applied[-2:]] == [
+        (EntryType.CONF_CHANGE, b"+4"),
+        (EntryType.NORMAL, b""),
+    ]
+    assert (first.index, second.index) == (2, 3)
+    cluster.change(1, "+5")
+    assert configurations(cluster) == {Configuration((1, 2, 3, 4, 5))}
+
+
+def test_a_second_change_while_the_first_is_not_applied_becomes_an_empty_entry() -> None:
+    cluster = grown(4)
+    cluster[1].apply_through = False
+    cluster.change(1, "+4")
+    assert cluster[1].commit == 2
+    assert cluster[1].configuration == THREE
+    refused = cluster.change(1, "+5")
+    cluster[1].apply_through = True
+    cluster.settle()
+    assert cluster[1].applied[refused.index - 1].type is EntryType.NORMAL
+    assert configurations(cluster) == {Configuration((1, 2, 3, 4))}
+
+
+def test_no_change_before_the_no_op_of_the_own_term_is_committed() -> None:
+    cluster = CoreCluster(3)
+    cluster.is_lost = lambda message: isinstance(message, AppendEntries)
+    cluster.elect(1)
+    early = cluster.change(1, "-3")
+    cluster.heal()
+    cluster.tick(2)
+    assert (early.index, cluster[1].applied[1].type) == (2, EntryType.NORMAL)
+    cluster.change(1, "-3")
+    assert cluster[1].configuration == Configuration((1, 2))
+
+
+def test_a_new_leader_waits_for_the_change_that_it_inherits() -> None:
+    cluster = grown(4, 5)
+    cluster.is_lost = lambda message: not (isinstance(message, AppendEntries) and message.receiver == 2)
+    cluster.change(1, "+4")
+    cluster.heal()
+    cluster.crash(1)
+    cluster[2].apply_through = False
+    cluster.tick(30)
+    assert cluster.leaders() == [2]
+    assert cluster[2].commit == 3
+    refused = cluster.change(2, "+5")
+    cluster[2].apply_through = True
+    cluster.settle()
+    assert cluster[2].applied[refused.index - 1].type is EntryType.NORMAL
+    cluster.tick(2)
+    assert configurations(cluster) >= {Configuration((1, 2, 3, 4))}
+    cluster.change(2, "+5")
+    assert cluster[2].configuration == Configuration((1, 2, 3, 4, 5))
+
+
+def test_an_invalid_change_is_refused_before_it_is_in_the_log() -> None:
+    cluster = CoreCluster(3, max_uncommitted_bytes=1).elect(1)
+    with pytest.raises(InvalidConfChange):
+        cluster[1].change("-4")
+    with pytest.raises(NotLeader):
+        cluster[2].change("-3")
+    with pytest.raises(ValueError, match="the change is empty"):
+        cluster[1].raw.propose_conf_change(LEAVE_JOINT, b"x")
+    with pytest.raises(ValueError, match="the change is empty"):
+        cluster[1].raw.propose_conf_change(change_of("-3"), b"")
+    cluster.isolate(1)
+    cluster.propose(1, b"x")
+    with pytest.raises(UncommittedLimit):
+        cluster[1].change("-3")
+    assert cluster[1].terms == [1, 1]
+
+
+def test_a_change_that_no_leader_could_have_proposed_stops_the_node() -> None:
+    with pytest.raises(InvariantViolation, match="not joint"):
+        Peer(1, THREE).raw.apply_conf_change(LEAVE_JOINT)
+
+
+# Joint consensus.
+
+
+def joint() -> CoreCluster:
+    """Change {1, 2, 3} to {1, 4, 5}, and stop the leader after it has applied the joint configuration."""
+    cluster = grown(4, 5)
+    cluster.propose(1, b"x")
+    cluster.is_lost = lambda m: (
+        isinstance(m, AppendEntries) and any(not e.data for e in m.entries if e.index > 3)
+    )
+    cluster.change(1, "+4", "+5", "-2", "-3")
+    assert cluster[1].configuration == Configuration((1, 4, 5), outgoing=(1, 2, 3))
+    return cluster
+
+
+def test_the_leader_completes_a_joint_change_once() -> None:
+    cluster = grown(4, 5)
+    cluster.change(1, "+4", "+5", "-2", "-3")
+    cluster.tick(20)
+    assert {cluster[node].configuration for node in (1, 4, 5)} == {Configuration((1, 4, 5))}
+    assert changes_in(cluster[1]) == [b"+4 +5 -2 -3", b""]
+    assert cluster.leaders() == [1]
+
+
+@pytest.mark.parametrize(
+    ("down", "commits"), [((2, 4), True), ((2, 3), False), ((4, 5), False), ((2, 3, 4, 5), False)]
+)
+def test_a_joint_configuration_commits_with_both_majorities(down: tuple[int, ...], commits: bool) -> None:
+    cluster = joint()
+    cluster.tick(2)
+    before = cluster[1].commit
+    cluster.crash(*down)
+    cluster.heal()
+    cluster.tick(2)
+    assert (cluster[1].commit > before) is commits
+
+
+def test_a_joint_configuration_elects_with_both_majorities() -> None:
+    peer = Peer(1, Configuration((1, 4, 5), outgoing=(1, 2, 3)), pre_vote=False)
+    peer.campaign()
+    peer.step(*(RequestVoteReply(node, 1, 1, granted=True) for node in (2, 3)))
+    assert peer.leader == 0
+    peer.step(RequestVoteReply(4, 1, 1, granted=True))
+    assert peer.leader == 1
+
+
+def test_a_new_leader_completes_a_joint_change() -> None:
+    cluster = joint()
+    cluster.tick(2)  # now all nodes know that the change is committed
+    cluster.crash(1)
+    cluster.heal()
+    cluster.tick(60)
+    [leader] = cluster.leaders()
+    assert leader in (4, 5)
+    cluster.restart(1)
+    cluster.tick(5)
+    assert cluster[leader].configuration == cluster[1].configuration == Configuration((1, 4, 5))
+    assert changes_in(cluster[leader]) == [b"+4 +5 -2 -3", b""]
+
+
+def test_a_leader_of_the_outgoing_side_leads_until_the_joint_change_is_complete() -> None:
+    cluster = grown(4, 5)
+    cluster.change(1, "+4", "+5", "-1", "-3")
+    assert cluster[1].role is Role.FOLLOWER
+    cluster.tick(40)
+    [leader] = cluster.leaders()
+    assert leader in (2, 4, 5)
+    assert cluster[leader].configuration == Configuration((2, 4, 5))
+    assert cluster[leader].term == 2
+    cluster.propose(leader, b"y")
+    assert cluster[leader].applied[-1].data == b"y"
+
+
+def test_a_voter_is_demoted_to_a_learner_and_still_follows() -> None:
+    cluster = grown(4)
+    cluster.change(1, "+4", "~3")
+    assert configurations(cluster) == {Configuration((1, 2, 4), (3,))}
+    cluster.propose(1, b"x")
+    cluster.tick()
+    assert cluster[3].applied[-1].data == b"x"
+    cluster[3].tick(40)
+    assert cluster[3].role is Role.FOLLOWER
+
+
+# Removed nodes.
+
+
+def test_a_removed_leader_neither_counts_itself_nor_leads() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.change(1, "-1")
+    assert cluster[1].role is Role.FOLLOWER
+    # Node 1 has told the others that its removal is committed.
+    assert configurations(cluster) == {Configuration((2, 3))}
+    cluster.tick(30)
+    [leader] = cluster.leaders()
+    assert leader in (2, 3)
+    cluster.propose(leader, b"x")
+    cluster.crash(5 - leader)
+    cluster.propose(leader, b"y")
+    assert cluster[leader].commit == len(cluster[leader].terms) - 1
+
+
+def test_a_leader_leads_until_its_removal_is_committed() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.isolate(1)
+    cluster.change(1, "-1")
+    assert (cluster[1].role, cluster[1].commit) == (Role.LEADER, 1)
+
+
+def test_a_removed_node_learns_of_its_removal_and_does_not_disturb_the_others() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.change(1, "-3")
+    assert cluster[3].configuration == Configuration((1, 2))
+    cluster.tick(100)
+    assert (cluster.leaders(), cluster[3].role) == ([1], Role.FOLLOWER)
+    assert cluster.terms() == {1: 1, 2: 1, 3: 1}
+
+
+def test_a_removed_node_that_does_not_know_it_cannot_be_elected() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.isolate(3)
+    cluster.change(1, "-3")
+    cluster.heal()
+    cluster.tick(100)
+    assert cluster[3].configuration == THREE
+    assert cluster.leaders() == [1]
+    assert cluster[1].term == 1
+
+
+def test_a_removed_node_sends_nothing() -> None:
+    peer = Peer(4, Configuration((1, 2, 3)))
+    assert peer.tick(100) == []
+
+
+def test_a_removed_node_can_be_added_again() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.change(1, "-3")
+    cluster.propose(1, b"x")
+    cluster.change(1, "+3")
+    assert cluster.logs_agree()
+    assert configurations(cluster) == {THREE}
+
+
+def test_a_new_voter_that_cannot_answer_yet_does_not_end_the_leadership_at_once() -> None:
+    cluster = CoreCluster(1).elect(1)
+    cluster.tick(9)
+    cluster.change(1, "+2")
+    cluster.tick(5)
+    assert cluster.leaders() == [1]
+    cluster.tick(20)
+    assert cluster.leaders() == []  # one of two nodes is not a quorum
+
+
+def test_removing_a_voter_can_commit_waiting_entries() -> None:
+    """In {1, 2, 3, 4} the nodes 3 and 4 have slow disks. Once 4 is removed, 1 and 2 are a quorum."""
+    cluster = CoreCluster(4, max_message_bytes=1).elect(1)
+    cluster.crash(4)
+    removal = cluster[1].change("-4")
+    cluster[1].propose(b"x")
+    cluster.is_lost = lambda m: (
+        isinstance(m, AppendEntries) and m.receiver == 3 and any(e.index > removal.index for e in m.entries)
+    )
+    cluster.settle()
+    assert cluster[1].commit == removal.index + 1
+    assert cluster[1].applied[-1].data == b"x"
+
+
+# Campaigning, and the configuration after a restart.
+
+
+def change_entry(term: int, index: int, data: bytes) -> Entry:
+    return Entry(term, index, EntryType.CONF_CHANGE, data)
+
+
+def test_a_node_does_not_campaign_with_an_unapplied_change() -> None:
+    log = [*log_of(1), change_entry(1, 2, b"-1")]
+    peer = Peer(1, THREE, log=log, hard_state=HardState(1, 0, 2))
+    peer.apply_through = False
+    assert peer.campaign() == []
+    assert peer.tick(30) == []
+    assert peer.role is Role.FOLLOWER
+    peer.apply(9)
+    assert peer.configuration == Configuration((2, 3))
+    assert peer.tick(30) == []
+
+
+def test_a_node_can_campaign_with_an_uncommitted_change() -> None:
+    peer = Peer(1, THREE, log=[change_entry(1, 1, b"-3")])
+    assert {m.receiver for m in peer.campaign() if isinstance(m, RequestVote)} == {2, 3}
+
+
+def test_a_log_with_two_changes_proves_that_the_first_is_committed() -> None:
+    """Nodes 4 and 5 replace 2 and 3. Node 1 has both entries of this change, but has lost its commit index in a crash.
+
+    A leader appends the second entry only when the first is committed. So node 1 must not campaign in the old
+    configuration {1, 2, 3}. There, the vote of node 2, which does not know about the change, would be enough. At the
+    same time, 4 and 5 could elect another leader, because they are a majority of the new configuration {1, 4, 5}.
+    """
+    log = [*log_of(1), change_entry(1, 2, b"+4 +5 -2 -3"), change_entry(1, 3, b"")]
+    peer = Peer(1, THREE, log=log, hard_state=HardState(1, 0, 0))
+    peer.apply_through = False
+    assert peer.commit == 2
+    assert peer.campaign() == []
+    peer.apply(2)
+    assert peer.configuration == Configuration((1, 4, 5), outgoing=(1, 2, 3))
+    assert {m.receiver for m in peer.campaign() if isinstance(m, RequestVote)} == {2, 3, 4, 5}
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_refusal_tells_a_candidate_that_a_change_is_committed(restarted: bool) -> None:
+    """Node 2 removes itself from {1, 2}. Only node 2 knows that its removal is committed, and its log is longer.
+
+    Node 2 does not campaign, because it is no longer a voter. Node 1 still uses the configuration {1, 2}, so it needs
+    the vote of node 2. Node 2 refuses, because its own log is longer. But its refusal tells node 1 that the removal is
+    committed. So node 1 is now the only voter, and can win.
+    """
+    cluster = CoreCluster(2).elect(2)
+    removal = cluster[2].change("-2")
+    cluster[2].work()
+    cluster[2].propose(b"lost")
+    cluster.is_lost = lambda m: (
+        isinstance(m, TimeoutNow) or (isinstance(m, AppendEntries) and m.prev_log_index >= removal.index)
+    )
+    cluster.settle()
+    assert cluster[2].configuration == Configuration((1,))
+    assert cluster[1].configuration == Configuration((1, 2))
+    assert len(cluster[2].terms) > len(cluster[1].terms)
+    if restarted:
+        cluster.crash(2)
+        cluster.restart(2)
+    cluster.heal()
+    cluster.tick(60)
+    assert cluster.leaders() == [1]
+    assert cluster[1].configuration == Configuration((1,))
+
+
+def test_a_vote_request_tells_a_voter_that_a_change_is_committed() -> None:
+    """{1, 2, 3} becomes {1, 2}, and 3 never comes back.
+
+    Only node 1 knows that this is committed, and it campaigns. Node 2 does not vote for it, because node 2's log is
+    longer. But node 2 learns from the request that the change is committed.
+    """
+    log = [*log_of(1), change_entry(1, 2, b"-3")]
+    two = Peer(2, THREE, log=[*log, *log_of(1, 1, 1, 1)[2:]], hard_state=HardState(1, 0, 0))
+    two.step(RequestVote(1, 2, 2, 2, 1, commit=2, commit_term=1))
+    assert two.configuration == Configuration((1, 2))
+
+
+def test_a_reported_commit_counts_only_if_the_log_has_that_entry() -> None:
+    peer = Peer(1, THREE, log=log_of(1, 1), hard_state=HardState(1, 0, 0))
+    for commit, term in ((2, 2), (3, 1), (0, 0), (1, 0), (-1, 1), (1, -1)):
+        peer.step(RequestVote(2, 1, 9, 1, 1, commit=commit, commit_term=term))
+        assert peer.commit == 0
+    peer.step(RequestVoteReply(2, 1, 9, granted=False, commit=1, commit_term=1))
+    assert peer.commit == 1
+
+
+def test_after_a_restart_changes_are_applied_again() -> None:
+    cluster = grown(4)
+    cluster.change(1, "+4")
+    cluster.change(1, "-3")
+    cluster.propose(1, b"x")
+    cluster.crash(2)
+    cluster.restart(2)
+    cluster.tick(3)
+    assert cluster[2].configuration == Configuration((1, 2, 4))
+
+
+def test_a_node_that_joins_learns_the_founding_members_from_the_log() -> None:
+    peer = Peer(4, Configuration(()))
+    peer.raw.apply_configuration(THREE)
+    peer.raw.apply_conf_change(change_of("~4"))
+    assert peer.configuration == Configuration((1, 2, 3), (4,))
+
+
+def test_a_waiting_read_is_confirmed_by_the_new_configuration() -> None:
+    cluster = CoreCluster(4).elect(1)
+    cluster.crash(3, 4)
+    cluster.read(1, b"r")
+    assert cluster[1].reads == {}
+    cluster.is_lost = lambda message: False
+    cluster[1].raw.apply_conf_change(change_of("-4"))  # apply the change without a log entry
+    cluster[1].work()
+    assert cluster[1].reads == {b"r": 1}
+
+
+def test_a_node_with_a_leader_ignores_a_removed_candidate() -> None:
+    cluster = CoreCluster(3).elect(1)
+    cluster.isolate(3)
+    cluster.change(1, "-3")
+    assert cluster[2].step(RequestVote(3, 2, 9, 1, 1)) == []
+    assert cluster[2].term == 1
+
+
+def test_the_last_of_two_nodes_can_lead_alone_after_a_power_failure() -> None:
+    """Node 2 may be switched off as soon as its removal is applied.
+
+    So node 1 must already have written to its disk that the removal is committed.
+    """
+    cluster = CoreCluster(2).elect(1)
+    cluster.change(1, "-2")
+    assert cluster[1].configuration == Configuration((1,))
+    cluster.crash(1, 2)
+    cluster.restart(1)
+    cluster.tick(20, only=(1,))
+    assert cluster.leaders() == [1]
+    assert cluster[1].configuration == Configuration((1,))
+
+
+def test_a_change_is_applied_only_when_its_commit_is_durable() -> None:
+    peer = CoreCluster(1).elect(1)[1]
+    peer.write_through = False
+    peer.raw.propose(b"before")
+    peer.change("~2")
+    peer.work()
+    peer.persist()  # now the disk has the entries, so they are committed
+    ready = peer.take_ready()
+    assert [entry.data for entry in ready.committed_entries] == [b"before"]
+    assert (ready.must_sync, ready.hard_state is not None) == (True, True)
+    assert not peer.raw.has_ready()
+    peer.persist()
+    assert [entry.type for entry in peer.take_ready().committed_entries] == [EntryType.CONF_CHANGE]
+    assert peer.configuration == Configuration((1,), (2,))
+    peer.raw.propose(b"after")
+    peer.work()
+    peer.persist()
+    assert not peer.take_ready().must_sync, "a new commit index alone needs no sync"
+
+
+def test_followers_learn_the_commit_of_a_change_when_it_is_durable_on_the_leader() -> None:
+    """Followers must not apply the removal of the leader before the leader does.
+
+    A follower that has applied the removal refuses the leader's messages. But the leader still has to tell one of the
+    followers to campaign.
+    """
+    cluster = CoreCluster(3).elect(1)
+    leader = cluster[1]
+    leader.write_through = False
+    leader.raw.propose(b"before")
+    removal = leader.change("-1").index
+    cluster.settle()
+    assert leader.commit == removal  # nodes 2 and 3 have acknowledged the removal
+    while leader.configuration == THREE:
+        assert [cluster[node].commit for node in (2, 3)] == [removal - 1, removal - 1]
+        cluster.tick()  # sends heartbeats; they must not tell the followers yet that the removal is committed
+        assert leader.role is Role.LEADER
+        leader.persist()
+        cluster.settle()
+    assert cluster.leaders() == [2]
+    assert configurations(cluster) == {Configuration((2, 3))}
+
+
+def test_a_removed_node_with_an_earlier_term_reports_the_commit_of_its_removal() -> None:
+    """Only the removed node 1 knows that its removal is committed. Node 2 needs this information to elect itself.
+
+    Node 2 has campaigned and is in term 2. Node 1 did not receive the vote requests, so it is still in term 1. Node 2
+    must learn the commit from node 1's answer to a pre-vote, although this answer has an earlier term.
+    """
+    cluster = CoreCluster(2).elect(1)
+    leaving = cluster[1]
+    leaving.write_through = False
+    leaving.change("-1")
+    leaving.work()
+    leaving.persist()
+    cluster.settle()  # the removal is on both disks, but no disk has its commit yet
+    cluster.isolate(1)
+    leaving.propose(b"never committed")
+    leaving.raw.report_unreachable(2)
+    cluster.settle()
+    cluster.cuts.discard((1, 2))
+    while leaving.pending:
+        leaving.persist()
+        cluster.settle()
+    assert (cluster[2].role, cluster[2].term) == (Role.CANDIDATE, 2), (
+        "it was asked to campaign, but its vote requests were lost"
+    )
+    cluster.heal()
+    leaving.write_through = True
+    cluster.tick(50)
+    assert cluster.leaders() == [2]
+    assert cluster[2].configuration == Configuration((2,))
+
+
+def test_a_removed_node_reports_commits_also_when_it_grants_a_vote() -> None:
+    """One change removed nodes 2 and 3: entry 2 began a joint configuration, and entry 3 ended it.
+
+    Node 1 does not know yet that entry 3 is committed, so it still asks node 2 for its vote. It learns the commit index
+    from the answer.
+    """
+    founded = Configuration((1, 2, 3, 4))
+    change = (Entry(1, 2, EntryType.CONF_CHANGE, b"-2 -3"), Entry(1, 3, EntryType.CONF_CHANGE, b""))
+    removed = Peer(2, founded, log=[*log_of(1), *change], hard_state=HardState(1, 0, 3))
+    removed.work()
+    assert removed.configuration == Configuration((1, 4))
+    [reply] = removed.step(RequestVote(1, 2, 2, 3, 1, pre_vote=True))
+    assert reply == RequestVoteReply(2, 1, 2, granted=True, pre_vote=True, commit=3, commit_term=1)
+    left = Peer(1, founded, log=[*log_of(1), *change])
+    left.work()
+    assert left.configuration.outgoing
+    left.campaign()
+    left.step(reply)
+    assert left.configuration == Configuration((1, 4))

@@ -1,0 +1,149 @@
+"""The token of an attempt: what it allows, and how long it is valid."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import pytest
+
+from raftd.errors import NoLeader, Unauthenticated
+from raftd.pb.admin_pb2 import MembersRequest
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.rpc.authentication.tokens import AttemptId
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import FencingToken
+from raftd.security.attempt_tokens import derive_token, new_seal
+from raftd.services.revocation import MemberVerifier
+from raftd.transport.channels import Metadata, open_channel
+from raftd.wire.stream import WRITE_FAILED
+from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
+from tests.raftctl.harness.node import Node
+from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support.certificates import client_encryption
+
+ATTEMPT = AttemptId(17, FencingToken(2, 5))
+
+
+async def refusal(
+    channel: grpc.aio.Channel, service: str, method: str, token: str, more: Metadata = ()
+) -> str:
+    """Make a call with an empty request, and return the code with which it was refused; empty if it was accepted."""
+    call: Any = channel.stream_stream(f"/raftd.v1.{service}/{method}")(
+        metadata=(("authorization", f"Bearer {token}"), *more)
+    )
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
+        await call.write(b"")
+        await call.done_writing()
+        while await call.read() is not grpc.aio.EOF:
+            continue
+    # Sometimes gRPC reports a failed write instead of the reason of a refusal. Then try again.
+    if await call.details() == WRITE_FAILED:
+        return await refusal(channel, service, method, token, more)
+    if await call.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
+        return str(dict(await call.trailing_metadata())["raftd-error"])
+    return ""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(3, slots=8) as made:
+        made.start_worker("w1")
+        yield made
+
+
+def started(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
+    """Start a new task on a node. Return its id and its token."""
+    cluster.submit()
+    task_id = list(cluster.tasks)[-1]
+    return task_id, cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+
+
+def accepting(cluster: ThreadedCluster, token: str) -> set[str]:
+    """Return the names of the nodes that accept a token."""
+
+    async def accepts(node: Node) -> bool:
+        async with open_channel(
+            node.address, client_encryption(CLUSTER_ID), int(node.store_id, 16)
+        ) as channel:
+            try:
+                await AdminStub(channel).Members(
+                    MembersRequest(), metadata=(("authorization", f"Bearer {token}"),)
+                )
+            except grpc.aio.AioRpcError:
+                return False
+            return True
+
+    return {name for name, node in cluster.nodes.items() if cluster.run(accepts(node))}
+
+
+@pytest.mark.parametrize("node", ["n2", "w1"])
+def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(
+    cluster: ThreadedCluster, node: str
+) -> None:
+    task_id, token = started(cluster, node)
+    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    cluster.lead("n3" if cluster.leader == "n1" else "n1")
+    assert accepting(cluster, token) == {"n1", "n2", "n3", node}
+    task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
+    session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
+    assert session is not None
+    assert session.assignment(task).access_token == token, "the new leader can send it again"
+    cluster.end(task_id)
+    assert not accepting(cluster, token)
+
+
+def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(
+    cluster: ThreadedCluster,
+) -> None:
+    (_, own), (_, beside), (other_id, other) = (started(cluster, node) for node in ("w1", "w1", "n2"))
+    leader = cluster.nodes[cluster.leader]
+    session = leader.leadership.sessions.session("w1")
+    assert session is not None
+    with_own_secret = session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token
+    for token in (beside[:-32] + own[-32:], other[:-32] + own[-32:], with_own_secret):
+        assert not accepting(cluster, token)
+
+
+def test_no_node_stores_a_token_or_a_secret(cluster: ThreadedCluster) -> None:
+    _, token = started(cluster, "n2")
+    sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
+    secrets = [bytes.fromhex(token[-32:]), *(one.hello.secret for one in sessions if one is not None)]
+    stored = b"".join(path.read_bytes() for path in cluster.path.rglob("*") if path.is_file())
+    assert not [one for one in secrets if one in stored or one.hex().encode() in stored]
+
+
+async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
+    """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
+    world = SchedulerWorld(["n1"])
+    task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
+    attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
+    token = derive_token(b"secret", seal, task_id, attempt.token)
+
+    async def read_barrier(_: object) -> None:
+        nonlocal reads
+        reads += 1
+        world.apply(Occupy(task_id, "n1", 1, 0, seal=seal))
+
+    member = SimpleNamespace(
+        state=world.state,
+        directory=SimpleNamespace(recovered=SimpleNamespace(hard_state=SimpleNamespace(commit=0))),
+        local=SimpleNamespace(name="n1"),
+        forwarder=SimpleNamespace(read_barrier=read_barrier),
+        node=SimpleNamespace(is_leader=False),
+        executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
+    )
+    callers = MemberVerifier(cast("Any", member))
+    with pytest.raises(NoLeader, match="does not know this attempt"):
+        await callers.authenticate_attempt(attempt, token[:-32] + "0" * 32)
+    assert await callers.authenticate_attempt(attempt, token) == await callers.authenticate_attempt(
+        attempt, token
+    )
+    world.end(task_id)
+    with pytest.raises(Unauthenticated, match="has ended"):
+        await callers.authenticate_attempt(attempt, token)
+    assert reads == 1

@@ -1,0 +1,88 @@
+"""Calls and streams that began while their token was valid."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from raftd.pb import admin_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.wire.stream import Stream
+from tests.raftd.services.admin.test_invitations import invite
+from tests.raftd.services.members import ServedMember, served_cluster
+from tests.raftd.services.scheduler.test_service import ready
+from tests.raftd.services.servers import channel_to, failure_of
+from tests.support import eventually
+
+
+async def uninvite(leader: ServedMember) -> None:
+    await leader.admin.Uninvite(admin_pb2.UninviteRequest(name="anna"))
+
+
+async def error_code(call: Awaitable[object]) -> str:
+    return (await failure_of(call))[1]["raftd-error"]
+
+
+async def read_all(call: Any) -> None:
+    """Read a stream to its end. Its status arrives only after all of its messages."""
+    while await call.read():
+        pass
+
+
+def submission(request_id: str) -> pb.SubmitRequest:
+    return pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=request_id)])
+
+
+async def test_a_request_that_is_held_back_until_after_uninvite_is_refused(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
+            call: Any = channel.stream_unary("/raftd.v1.Admin/TakeSnapshot")()
+            await SchedulerStub(channel).List(pb.ListRequest())  # so the call above has begun
+            await uninvite(leader)
+            await call.write(b"")
+            await call.done_writing()
+            assert await error_code(call) == "unauthenticated"
+
+
+async def test_nothing_is_submitted_over_an_open_stream_after_uninvite(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, _ = await ready(served)
+        async with channel_to(leader.address, await invite(leader, role="submitter")) as channel:
+            stream = Stream(SchedulerStub(channel).Run())
+            await stream.write(pb.RunRequest(number=1, submit=submission("a")))
+            await stream.read()
+            await uninvite(leader)
+            with pytest.raises(grpc.aio.AioRpcError):  # noqa:PT012  # the stream may have ended already
+                await stream.write(pb.RunRequest(number=2, submit=submission("b")))
+                await stream.read()
+        assert len(leader.member.state.tasks) == 1
+
+
+async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        (leader, _), follower = await ready(served), await served.follower()
+        token = await invite(leader, role="submitter")
+        await eventually(lambda: follower.member.state.invitations, 20, "the follower knows it")
+        async with channel_to(follower.address, token) as channel:
+            stub = SchedulerStub(channel)
+            stream, watch = Stream(stub.Run()), stub.Watch(pb.WatchRequest(task_ids=["t99"]))
+            await watch.read()
+            await stream.write(pb.RunRequest(number=1, submit=submission("a")))
+            await stream.read()
+            served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
+            await uninvite(leader)
+            await stream.write(pb.RunRequest(number=2, submit=submission("b")))
+            assert (await stream.read()).answers[0].replies[0].refusal.code == "unauthenticated"
+            assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
+            assert follower.member.state.invitations
+            served.cluster.wire.heal()
+            assert await error_code(stub.Get(pb.GetRequest(task_id="t1"))) == "unauthenticated"
+            assert await error_code(stream.read()) == "unauthenticated", "an idle stream ends, too"
+            assert await error_code(read_all(watch)) == "unauthenticated"
+        assert len(leader.member.state.tasks) == 1

@@ -1,0 +1,106 @@
+"""Identity checks: every rpc refuses callers with the wrong identity, and clients handle the refusal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+
+from raftd.errors import StoreRemoved, Unavailable, WrongIdentity
+from raftd.pb import admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.pb.consensus_pb2_grpc import ConsensusStub
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.transport.channels import Metadata
+from raftd.transport.member_client import GrpcMemberClient
+from tests.raftd.rpc.test_server import N2, peer_metadata
+from tests.raftd.services.servers import channel_of, channel_to, failure_of, make_host, serving
+
+Code = grpc.StatusCode
+METHODS: tuple[MethodDescriptor, ...] = tuple(
+    method
+    for module in (admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+)
+
+
+async def nothing_yet() -> AsyncIterator[bytes]:
+    """Return a request stream that sends nothing.
+
+    If the node refuses the call, a write would fail. gRPC would then report this failure instead of the refusal.
+    """
+    await asyncio.Event().wait()
+    yield b""
+
+
+async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Metadata) -> object:
+    """Call a method with an empty request, or with none if it takes a stream; return the first answer."""
+    path = f"/{method.containing_service.full_name}/{method.name}"
+    if method.client_streaming:
+        make: Any = channel.stream_stream if method.server_streaming else channel.stream_unary
+        request: Any = nothing_yet()
+    else:
+        make = channel.unary_stream if method.server_streaming else channel.unary_unary
+        request = b""
+    started = make(path)(request, metadata=metadata, timeout=20)
+    return await (started.read() if method.server_streaming else started)
+
+
+async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    wrong = [
+        (peer_metadata(cluster=0xBAD), Code.PERMISSION_DENIED, WrongIdentity.code),
+        (peer_metadata(receiver=9), Code.PERMISSION_DENIED, WrongIdentity.code),
+        (peer_metadata(store_id=0), Code.PERMISSION_DENIED, WrongIdentity.code),
+        (peer_metadata("n8", 2), Code.PERMISSION_DENIED, WrongIdentity.code),
+        (peer_metadata("n7", 7), Code.FAILED_PRECONDITION, StoreRemoved.code),
+    ]
+    host = make_host(tmp_path)
+    host.stores.removed.add(7)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        for metadata, code, word in wrong:
+            for method in METHODS:
+                found, trailing = await failure_of(call(channel, method, metadata))
+                assert (found, trailing["raftd-error"]) == (code, word), method.full_name
+    loud = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
+    assert loud == [logging.ERROR] * len(wrong), "each refusal is logged once"
+
+
+async def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
+    """Other calls can be meant for the leader, whichever node leads."""
+    host = make_host(tmp_path)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
+        ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
+        await ask(request, metadata=peer_metadata())
+        _, trailing = await failure_of(ask(request, metadata=peer_metadata(receiver=0)))
+        assert trailing["raftd-error"] == WrongIdentity.code
+
+
+async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
+    tmp_path: Path,
+) -> None:
+    n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
+    n1.node.follow(1, leads=True)
+    n2.node.follow(1)
+    n1.stores.removed.add(2)
+    async with serving(n1, n2), channel_to(n2.address) as channel:
+        stub = SchedulerStub(channel)
+        for asked in (
+            stub.Submit(scheduler_pb2.SubmitRequest(), timeout=20),
+            stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
+        ):
+            code, trailing = await failure_of(asked)
+            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+        assert n1.scheduler.answered == 0
+        with pytest.raises(Unavailable, match="n1 refuses calls from n2") as caught:
+            await GrpcMemberClient(n2.caller, n2.others.get).read_index(1, 20.0)
+        assert type(caught.value) is Unavailable

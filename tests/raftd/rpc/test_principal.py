@@ -1,0 +1,62 @@
+"""What a handler learns about its caller."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from raftd.pb import admin_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminServicer, AdminStub
+from raftd.rpc.authentication.token_auth import MAX_USER_CHARS
+from raftd.rpc.grpc_status import Context
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal, current_principal
+from raftd.transport.channels import USER_KEY, rpc_metadata
+from raftd.transport.peer_client import CALLER_KEY
+from tests.raftd.rpc.authentication.test_attempt_tokens import ATTEMPT
+from tests.raftd.rpc.test_server import N2
+from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
+from tests.support.certificates import worker_node
+
+
+class Recorder(empty_answers("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
+    """Remembers the caller of the latest call."""
+
+    caller: Principal | None = None
+
+    async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
+        self.caller = current_principal()
+        return pb.NodeInfoResponse()
+
+
+async def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
+    admin = Recorder()
+    host = make_host(tmp_path, admin=admin)
+    metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, Principal(AccessRole.MEMBER).to_header()))
+    async with serving(host), channel_to(host.address) as channel:
+        await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+    assert admin.caller is not None
+    assert replace(admin.caller, key="") == Principal(AccessRole.OPERATOR, "ä" * MAX_USER_CHARS)
+
+
+async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
+    passed_on = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
+    nodes = (
+        (N2, passed_on),
+        (
+            worker_node(CLUSTER, 9, "w9"),
+            Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9),
+        ),
+    )
+    admin = Recorder()
+    host = make_host(tmp_path, admin=admin)
+    async with serving(host):
+        for node, expected in nodes:
+            said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
+            async with channel_of(node, host.address) as channel:
+                metadata = (*rpc_metadata(node, host.remote), *said)
+                await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
+            assert admin.caller is not None
+            assert replace(admin.caller, key="") == expected

@@ -1,0 +1,242 @@
+"""The gRPC server: binding, health, reflection and authentication."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable
+from pathlib import Path
+from typing import Any, cast
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+
+from raftd.errors import ConfigError
+from raftd.pb import blobs_pb2, scheduler_pb2
+from raftd.pb.admin_pb2 import NodeInfoRequest
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.pb.blobs_pb2_grpc import BlobsStub
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc import anonymous_limits
+from raftd.transport.channels import RemoteNode, rpc_metadata
+from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, failure_of, make_host, serving
+from tests.support import eventually
+from tests.support.certificates import TOKEN, member_node
+
+SERVICES = ("raftd.v1.Scheduler", "raftd.v1.Admin", "raftd.v1.Blobs", "raftd.v1.Consensus")
+SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+N2, N3 = member_node(CLUSTER, 2, "n2"), member_node(CLUSTER, 3, "n3")
+
+
+def peer_metadata(
+    name: str = "n2", store_id: int = 2, *, cluster: int = CLUSTER, receiver: int = 1
+) -> tuple[tuple[str, str], ...]:
+    return rpc_metadata(member_node(cluster, store_id, name), RemoteNode("n1", receiver, ""))
+
+
+def health_stub(channel: grpc.aio.Channel) -> Any:
+    """Return an untyped stub: the package's stubs have no types for asynchronous clients."""
+    return health_pb2_grpc.HealthStub(channel)
+
+
+async def test_a_used_port_is_reported(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        with pytest.raises(ConfigError, match=f"port in use.*{port}") as caught:
+            make_host(tmp_path, listen=f"127.0.0.1:{port}")
+    assert caught.value.try_
+
+
+async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:
+    first = make_host(tmp_path)
+    async with serving(first):
+        with pytest.raises(ConfigError, match="port in use"):
+            make_host(tmp_path, 2, listen=first.address)
+
+
+async def test_an_address_of_another_machine_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:1"):
+        make_host(tmp_path, listen="192.0.2.1:1")
+
+
+async def test_health_follows_the_leader(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        stub = health_stub(channel)
+
+        async def is_now(service: str, status: int) -> bool:
+            answer = await stub.Check(health_pb2.HealthCheckRequest(service=service))
+            return bool(answer.status == status)
+
+        async def becomes(service: str, status: int) -> None:
+            def it_is() -> bool | Awaitable[bool]:
+                return is_now(service, status)
+
+            await eventually(it_is, 10, f"{service!r} is {status}")
+
+        for leader in (0, 7, 0, 1):
+            host.node.follow(leader)
+            expected = SERVING if leader else NOT_SERVING
+            for service in ("", "raftd.v1.Scheduler"):
+                await becomes(service, expected)
+            for service in SERVICES[1:]:
+                assert await is_now(service, SERVING)
+
+
+async def test_reflection_lists_every_service(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        stub: Any = reflection_pb2_grpc.ServerReflectionStub(cast("Any", channel))
+        call = stub.ServerReflectionInfo()
+        await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
+        answer = await call.read()
+        listed = {service.name for service in answer.list_services_response.service}
+        assert {*SERVICES, "grpc.health.v1.Health"} <= listed
+        await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol="raftd.v1.Scheduler"))
+        assert (await call.read()).file_descriptor_response.file_descriptor_proto
+        await call.done_writing()
+
+
+@pytest.mark.parametrize("given", [None, "", "Bearer", "Bearer wrong", TOKEN, f"Basic {TOKEN}"])
+async def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | None) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        metadata = () if given is None else (("authorization", given),)
+        code, trailing = await failure_of(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
+        assert code is grpc.StatusCode.UNAUTHENTICATED
+        assert trailing["raftd-error"] == "unauthenticated"
+        watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=metadata)
+        assert (await failure_of(watch.read()))[0] is grpc.StatusCode.UNAUTHENTICATED
+
+
+async def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        call: Any = channel.stream_unary("/raftd.v1.Scheduler/Submit")()  # sends only the method
+        assert (await failure_of(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
+
+
+async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", 2)
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+
+        async def watch(*metadata: tuple[str, str]) -> Any:
+            call = health_stub(channel).Watch(health_pb2.HealthCheckRequest(), metadata=metadata)
+            await call.read()
+            return call
+
+        first, _ = await watch(), await watch()
+        assert (await failure_of(watch()))[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
+        await watch(("authorization", f"Bearer {TOKEN}"))
+        first.cancel()
+
+        def opened() -> bool | Awaitable[bool]:
+            async def opens() -> bool:
+                try:
+                    await watch()
+                except grpc.aio.AioRpcError:
+                    return False
+                return True
+
+            return opens()
+
+        await eventually(opened, 20, "room for another stream")
+
+
+async def test_few_checks_without_a_token_can_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", anonymous_limits.MAX_CONCURRENT_CHECKS + 1)
+    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 60)
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
+        calls = [check() for _ in range(anonymous_limits.MAX_OPEN_RPCS + 1)]  # none of them sends its request
+        await eventually(lambda: any(call.done() for call in calls), 20, "a refusal")
+        assert [await call.code() for call in calls if call.done()] == [grpc.StatusCode.RESOURCE_EXHAUSTED]
+        for call in calls:
+            call.cancel()
+
+
+@pytest.mark.steady_time
+async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
+        assert (await failure_of(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
+        never: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
+        assert (await failure_of(asyncio.wait_for(never, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
+
+
+async def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        metadata = (("authorization", f"Bearer {TOKEN}"),)
+        await AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
+        await health_stub(channel).Check(health_pb2.HealthCheckRequest(service="raftd.v1.Admin"))
+
+
+@pytest.mark.parametrize(
+    "metadata", [peer_metadata(cluster=0xBAD), peer_metadata(receiver=9)], ids=["cluster", "store"]
+)
+async def test_a_call_for_another_store_is_refused(
+    tmp_path: Path, metadata: tuple[tuple[str, str], ...]
+) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        code, trailing = await failure_of(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
+        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.PERMISSION_DENIED, "wrong_identity")
+
+
+async def test_cuts_affect_nodes_but_not_clients(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with (
+        serving(host),
+        channel_of(N2, host.address) as channel,
+        channel_of(N3, host.address) as of_n3,
+        channel_to(host.address) as of_client,
+    ):
+        admin = AdminStub(channel)
+        await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
+        for cut in (("n2", "n1"), ("n1", "n2")):
+            host.faults.change([cut], [], heal=True)
+            code, trailing = await failure_of(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
+            assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
+            await AdminStub(of_client).NodeInfo(NodeInfoRequest())
+            await AdminStub(of_n3).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
+        host.faults.change([], [], heal=True)
+        await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
+
+
+async def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    host.node.follow(1, leads=True)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        submit = SchedulerStub(channel).Submit
+        host.faults.change([("n2", "n1")], [], heal=True)
+        await failure_of(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
+        assert host.scheduler.answered == 0
+        host.faults.change([("n1", "n2")], [], heal=True)
+        await failure_of(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
+        assert host.scheduler.answered == 1
+
+
+async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_of(N2, host.address) as channel:
+        host.scheduler.hold.clear()
+        watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=peer_metadata())
+        assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)
+        put = BlobsStub(channel).Put(metadata=peer_metadata())
+        await put.write(blobs_pb2.PutRequest())
+        await eventually(lambda: host.blobs.frame_count, 10, "the first frame")
+        host.faults.change([("n1", "n2"), ("n2", "n1")], [], heal=True)
+        host.scheduler.hold.set()
+        assert (await failure_of(watch.read()))[1]["raftd-error"] == "peer_unreachable"
+        await put.write(blobs_pb2.PutRequest())
+        assert (await failure_of(put.read()))[1]["raftd-error"] == "peer_unreachable"
+        assert host.blobs.frame_count == 1

@@ -1,0 +1,58 @@
+"""Calls between different versions: what cannot work is refused, and the error names both versions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from raftd import __version__
+from raftd.errors import UnknownFormat
+from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
+from raftd.rpc.grpc_status import check_unknown_fields
+from raftd.transport.channels import VERSION_KEY, Metadata
+from tests.raftd.services.servers import channel_to, failure_of, make_host, serving
+
+LATER: Metadata = ((VERSION_KEY, "12.3.4"),)
+LATER_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
+
+
+def start(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> Any:
+    ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/raftd.v1.Scheduler/{method}")
+    return ask(request, metadata=metadata, timeout=20)
+
+
+async def details(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> str:
+    """Make a call that must be refused as coming from another version, and return the error text."""
+    call = start(channel, method, request, metadata)
+    code, pairs = await failure_of(call)
+    assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "unknown_format")
+    assert pairs["raftd-try"]
+    return str(await call.details())
+
+
+async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address) as channel:
+        unknown = await details(channel, "DoSomethingNew", b"", LATER)
+        assert unknown == (
+            f"this node has raftd {__version__}, which does not know the call DoSomethingNew of version 12.3.4"
+        )
+        option = await details(channel, "Submit", LATER_FIELD, LATER)
+        assert option == (
+            f"this node has raftd {__version__}, which does not know an option in a request of version 12.3.4"
+        )
+        code, _ = await failure_of(start(channel, "Submit", b"", LATER))
+        assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"
+
+
+def test_a_new_option_in_a_part_of_a_request_is_found() -> None:
+    part = Submission.FromString(Submission(request_id="a").SerializeToString() + LATER_FIELD)
+    request = SubmitRequest(submissions=[part])
+    check_unknown_fields(request, __version__)
+    check_unknown_fields(request, "")
+    with pytest.raises(UnknownFormat):
+        check_unknown_fields(request, "12.3.4")
+    check_unknown_fields(SubmitRequest(submissions=[Submission(request_id="a")]), "12.3.4")

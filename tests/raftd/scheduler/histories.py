@@ -1,0 +1,672 @@
+"""Random histories of commands: valid commands, outdated ones, and commands with random values.
+
+A history is generated from a seed. Most commands refer to records in the current state; some refer on purpose to
+records that do not exist. Replicas that apply the same entries must have equal states. In half of the histories, the
+membership changes too, as the consensus core allows it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from random import Random
+from typing import Any, TypeAlias
+
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from raftd.base.formats import FORMAT
+from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
+from raftd.raft.membership import InvalidConfChange, next_configuration
+from raftd.raft.types import Configuration
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules.membership import validate_changes
+from raftd.scheduler.rules.state_machine import ApplyResult, StateMachine
+from raftd.scheduler.state.commands import (
+    Batch,
+    Cancel,
+    ChangeKeys,
+    Command,
+    CompareStates,
+    CountLackingOutput,
+    DropCopies,
+    Expire,
+    Fire,
+    ForgetNode,
+    GraphEdge,
+    GraphTask,
+    Header,
+    Invite,
+    MarkStopping,
+    MembershipChange,
+    MembershipChangeKind,
+    NodeLost,
+    Occupy,
+    OccupyNew,
+    Purge,
+    RecordBackup,
+    RecordBlob,
+    RegisterNode,
+    SetDeparting,
+    SetEligibility,
+    SetLabels,
+    SetPaused,
+    SetPriority,
+    SetSettings,
+    SetWaiting,
+    Submit,
+    Uninvite,
+    UseFormat,
+    Vacate,
+    Variant,
+)
+from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    Backoff,
+    BlobRef,
+    Condition,
+    Dependency,
+    Eligibility,
+    FencingToken,
+    Health,
+    Keys,
+    Needs,
+    NodeRole,
+    ReusedTask,
+    Schedule,
+    Settings,
+    StopReason,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replicated import State
+from tests.raftd.scheduler.world import (
+    GENESIS,
+    START_MS,
+    graph,
+    job_resubmission,
+    registration,
+    resubmission,
+    store_of,
+    submission,
+)
+
+SMALL = Settings(
+    max_queue=10,
+    max_array=3,
+    request_retention_ms=20_000,
+    tasks_kept=12,
+    tasks_kept_ms=60_000,
+    max_attempts_kept=3,
+    crash_limit=3,
+    max_dependencies=3,
+    max_graph=5,
+    max_queue_bytes=30_000,
+)
+"""Limits so low that every history runs into them."""
+
+_NAMES = ("n1", "n2", "n3", "n9")
+_STORES = range(14)
+_U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
+_NO_BLOB = BlobRef("no", 1)
+_PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
+
+_NEEDS = (
+    Needs(3072),
+    Needs(1024, 500),
+    Needs(0, 2000, (("db", 1),)),
+    Needs(limits=(("db", 1),)),
+    Needs(limits=(("db", 2), ("x", 1))),
+)
+_OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
+
+_CONDITIONS = (*[Condition.OK, Condition.ANY] * 6, Condition.FAILED, Condition.FAILED, Condition.EACH)
+_ABSURD_SPECS: tuple[dict[str, Any], ...] = (
+    {"kind": "unheard-of"},
+    {"kind": ""},
+    {"priority": -(2**31)},
+    {"retries": _U32},
+    {"backoff": Backoff(_U64)},
+    {"run_timeout_ms": _U64},
+    {"payload": bytes(300_000)},
+    {"queue_timeout_ms": _U64},
+    {"delay_ms": _U64},
+    {"slots": 0},
+    {"needs": Needs(_U64, 1_500)},
+    {"slots": _U32},
+    {"require": (("", ""),)},
+)
+_ABSURD_ARRAYS = (
+    ArraySpec(5, 4),
+    ArraySpec(0, 9),
+    ArraySpec(0, _U64),
+    ArraySpec(0, 1, _U64),
+    ArraySpec(0, 1, 0, (1,)),
+    ArraySpec(0, 1, 0, (5, 4)),
+    ArraySpec(0, 1, 0, (_U64,)),
+    ArraySpec(0, 1, 0, (), _U64),
+)
+
+_SETTINGS = (
+    (("ageing_ms", 0),),
+    (("ageing_ms", 2_000), ("placement", 2)),
+    (("reserve_depth", 0),),
+    (("reserve_depth", 3), ("placement", 1)),
+    (("max_queue", 6), ("max_attempts_kept", 2)),
+    (("max_queue", 10), ("crash_limit", 2)),
+    (("lease_ms", 5),),
+    (("no-such-setting", _U64),),
+    (("tasks_kept", 5), ("tasks_kept", 5)),
+    (("tasks_kept", 6),),
+)
+
+seeds = st.integers(0, _U64)
+lengths = st.integers(1, 60)
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A log entry that changes the membership, and the configuration that results from it."""
+
+    changes: tuple[MembershipChange, ...]
+    after: Configuration
+
+
+Entry: TypeAlias = Batch | Change
+
+
+def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
+    """Apply an entry."""
+    if isinstance(entry, Batch):
+        return machine.apply(index, entry)
+    after = entry.after
+    voters, learners = frozenset(after.voters), frozenset(after.learners)
+    outcome = machine.apply_conf_change(index, entry.changes, voters, learners, frozenset(after.outgoing))
+    standings = {member.store_id: member.standing for member in machine.state.members}
+    assert standings.keys() == set(after.members())
+    assert {store for store, standing in standings.items() if standing is Standing.VOTER} == voters
+    assert {store for store, standing in standings.items() if standing is Standing.LEARNER} == learners
+    return outcome
+
+
+def reread(entry: Entry) -> Entry:
+    """Return the entry after encoding and decoding it."""
+    if isinstance(entry, Batch):
+        return decode_batch(encode_batch(entry))
+    if not entry.changes:
+        return entry
+    return dataclasses.replace(entry, changes=decode_conf_change(encode_conf_change(entry.changes)))
+
+
+class Historian:
+    """Creates the entries of one history. Apply each one before creating the next.
+
+    Args:
+        seed: equal seeds and equal states give equal entries.
+
+    Attributes:
+        refused: the error codes with which a leader would refuse some membership changes. These changes are left out.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.refused: set[str] = set()
+        self._members_change = seed % 2 == 0
+        self._is_shared = seed % 3 == 0  # tasks have needs and owners
+        self._configuration = Configuration(tuple(member.store_id for member in GENESIS.members))
+        self._random = Random(seed)
+        self._now_ms = START_MS
+        # In some histories, a few entries have the lowest or the highest possible time. The others have normal times.
+        self._absurd_clock = self._random.random() < 0.1
+
+    def entry(self, state: State) -> Entry:
+        """Return the next entry for this state."""
+        random = self._random
+        if self._members_change and random.random() < 0.3 and (change := self._change(state)) is not None:
+            return change
+        self._now_ms += random.choice((0, 1, 300, 2_000, 30_000, -1_000))
+        commands = tuple(self._command(state) for _ in range(random.choice((0, 1, 1, 2, 5))))
+        if random.random() < 0.3:
+            commands += (self._place_new(state, commands),)
+        if random.random() < 0.4:
+            view = PlanningView(state, InFlight())
+            commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
+        absurd = self._absurd_clock and random.random() < 0.05
+        now_ms = random.choice((0, _U64)) if absurd else self._now_ms
+        return Batch(Header(now_ms, random.getrandbits(64)), commands)
+
+    def _change(self, state: State) -> Change | None:
+        """Return a membership change as a leader would propose it; None if the leader or the core refuses it."""
+        changes: tuple[MembershipChange, ...] = ()
+        if not self._configuration.outgoing:
+            changes = self._wish(state)
+            refusal = validate_changes(state, changes)
+            if refusal is not None:
+                self.refused.add(refusal.code)
+                return None
+        try:
+            self._configuration = next_configuration(self._configuration, to_core(changes))
+        except InvalidConfChange:
+            return None
+        return Change(changes, self._configuration)
+
+    def _wish(self, state: State) -> tuple[MembershipChange, ...]:
+        random, kinds = self._random, MembershipChangeKind
+        member = random.choice(state.members)
+        wish = random.random()
+        if wish < 0.4:
+            name, port = random.choice(_STORES), random.choice(_STORES)
+            replaces = random.choice((0, 0, member.store_id, random.choice(_STORES)))
+            adding = random.choice((kinds.ADD_LEARNER, kinds.ADD_LEARNER, kinds.ADD_VOTER))
+            store_id, address = random.choice(_STORES), f"127.0.0.1:{7000 + port}"
+            return (MembershipChange(adding, store_id, f"n{name}", address, bool(wish < 0.3), replaces),)
+        if wish < 0.7:
+            learners = [member for member in state.members if not member.voter]
+            if learners:
+                member = random.choice(learners)
+            promotion = MembershipChange(kinds.ADD_VOTER, member.store_id, member.name, member.address)
+            if member.replaces:
+                return promotion, MembershipChange(kinds.REMOVE, member.replaces)
+            return (promotion,)
+        if wish < 0.9:
+            return (MembershipChange(kinds.REMOVE, member.store_id),)
+        return tuple(
+            MembershipChange(random.choice(tuple(kinds)), random.choice(_STORES), f"n{number}", "")
+            for number in range(random.randrange(4))
+        )
+
+    def _name(self, state: State) -> str:
+        if self._members_change and state.nodes and self._random.random() < 0.7:
+            return self._random.choice(tuple(state.nodes))
+        return self._random.choice(_NAMES)
+
+    def _identity(self, state: State) -> tuple[str, int]:
+        """Return the name and the store id of a member, a former member or an unknown node."""
+        random = self._random
+        if self._members_change and random.random() < 0.7:
+            member = random.choice(state.members)
+            return member.name, member.store_id
+        name = random.choice(_NAMES)
+        if self._members_change and random.random() < 0.2:
+            return name, random.choice(_STORES)
+        return name, store_of(name)
+
+    def _command(self, state: State) -> Command:
+        steps = (
+            self._submit,
+            self._submit,
+            self._graph,
+            self._retry,
+            self._purge,
+            self._expire,
+            self._vacate,
+            self._vacate,
+            self._vacate,
+            self._occupy,
+            self._reserve,
+            self._reserve,
+            self._cancel,
+            self._prioritize,
+            self._pause,
+            self._mark,
+            self._register,
+            self._register,
+            self._lose,
+            self._record,
+            self._operate,
+            self._wait,
+            self._schedule,
+        )
+        return self._random.choice(steps)(state)
+
+    def _submit(self, state: State) -> Command:
+        random = self._random
+        # Use short ids such as "r7" often, so that requests are repeated. Other ids begin with a time, like the SDK's.
+        created_ms = max(0, self._now_ms - random.choice((0, 5_000, 25_000)))
+        request_id = random.choice((f"r{random.randrange(12)}", f"{created_ms:012x}-{random.randrange(30)}"))
+        if random.random() < 0.3:
+            request_id = f"r{random.getrandbits(64)}"
+        spec = TaskSpec(
+            kind=random.choice(("noop", "sleep", "render-tile")),
+            args=("{}",) * random.randrange(3),
+            priority=random.choice((0, 0, 5, -5, 2**31 - 1)),
+            retries=random.choice((0, 1, 3)),
+            backoff=Backoff(random.choice((0, 1_000))),
+            run_timeout_ms=random.choice((0, 1_000)),
+            require=random.choice(((), (), (), (("zone", "a"),), (("gpu", ""), ("zone", "a")))),
+            slots=random.choice((1, 1, 1, 2)),
+            queue_timeout_ms=random.choice((0, 0, 1_000)),
+            delay_ms=random.choice((0, 0, 500, 40_000)),
+            payload_ref=random.choice(_PAYLOADS),
+            inputs=self._inputs(state),
+            needs=random.choice(_NEEDS) if self._is_shared and random.random() < 0.7 else None,
+            owner=random.choice(("anna", "ben")) if self._is_shared else "",
+        )
+        array = None
+        if random.random() < 0.3:
+            array = ArraySpec(
+                3,
+                3 + random.choice((0, 2, 5)),
+                max_failures=random.choice((0, 1, 2)),
+                further_indexes=random.choice(((), (), (10,), (9, 12))),
+                max_running=random.choice((0, 0, 1, 2, 3)),
+            )
+            if random.random() < 0.4:
+                array = self._array_with_values(state, spec.owner)
+        if random.random() < 0.15:
+            spec = replace(spec, **random.choice(_ABSURD_SPECS))
+        elif random.random() < 0.1:
+            array = random.choice(_ABSURD_ARRAYS)
+        command = submission(request_id, spec, array, self._dependencies(state))
+        variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
+        return replace(command, payload_holders=("n1", "n2"), variants=tuple(variants))
+
+    def _array_with_values(self, state: State, owner: str) -> ArraySpec:
+        """Return an array for two rows of a table. Sometimes it continues earlier work, as ``--resume`` does."""
+        array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
+        own = [task.id for task in state.tasks.values() if task.spec.owner == owner]
+        if own and self._random.random() < 0.5:
+            return replace(array.only([0]), reused=(ReusedTask(self._random.choice(own), 1),))
+        return array
+
+    def _variant(self, first: Submit) -> Variant:
+        """Return a further submission for a command, also for one that a leader would not merge."""
+        random = self._random
+        request_id = random.choice(
+            (first.request_id, f"r{random.randrange(12)}", f"r{random.getrandbits(64)}")
+        )
+        args, payload = ("{}",) * random.randrange(3), bytes(random.choice((0, 0, 0, 3_000, 300_000)))
+        spec = replace(first.spec, args=args, payload=payload, payload_ref=random.choice(_PAYLOADS))
+        digest = submission(request_id, spec, first.array, first.after).digest
+        return Variant(request_id, digest, 0, args, payload, spec.payload_ref)
+
+    def _schedule(self, state: State) -> Command:
+        """Submit a schedule, or fire one, with dates that are mostly right."""
+        random = self._random
+        known = list(state.schedules())
+        if not known or random.random() < 0.2:
+            spec = TaskSpec("noop", owner="anna", cron="* * * * *", payload_ref=random.choice(_PAYLOADS))
+            first = Schedule(START_MS, START_MS + 1, random.choice(("", "", "", "gone")))
+            command = submission(f"s{random.randrange(9)}", replace(spec, name=random.choice(("", "a", "a"))))
+            command = replace(command, replaces=random.random() < 0.4)
+            return replace(
+                command, payload_holders=("n1",), schedule=first if random.random() < 0.9 else None
+            )
+        task, schedule = random.choice(known)
+        if random.random() < 0.2:
+            return resubmission(f"now{random.randrange(9)}", task.id)
+        date_ms = max(0, schedule.last_date_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
+        return Fire(
+            task.id if random.random() < 0.9 else self._task_id(state),
+            schedule.last_date_ms if random.random() < 0.9 else 0,
+            min(date_ms, _U64) if random.random() < 0.95 else _U64,
+            random.choice((START_MS, _U64)),
+            random.choice((0, _U64)),
+            is_reset=random.random() < 0.2,
+            error="unknown zone" if random.random() < 0.05 else "",
+        )
+
+    def _graph(self, state: State) -> Command:
+        """Return a graph that is mostly valid: tasks depend on earlier ones, and sometimes on themselves or on missing
+        ones."""
+        random = self._random
+        tasks = []
+        for position in range(random.choice((0, 1, 2, 3, 4, 4, 6))):
+            count = random.choice((0, 1, 1, 2)) if position else 0
+            targets = [random.randrange(position) for _ in range(count)]
+            if random.random() < 0.05:
+                targets.append(random.choice((position, position + 1, _U32)))
+            edges = tuple(GraphEdge(target, random.choice(_CONDITIONS)) for target in targets)
+            is_within = position and random.random() < 0.2
+            inputs = (f"#{random.randrange(position)}:a",) if is_within else self._inputs(state)
+            spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
+            if random.random() < 0.03:
+                spec = replace(spec, **random.choice(_ABSURD_SPECS))
+            tasks.append(GraphTask(spec, edges, self._dependencies(state)))
+        return graph(f"g{random.randrange(12)}", *tasks, max_failures=random.choice((0, 0, 1, _U64)))
+
+    def _inputs(self, state: State) -> tuple[str, ...]:
+        """Return files that a task takes from earlier ones. Most of these tasks have returned files or still run."""
+        random = self._random
+        if random.random() < 0.6:
+            return ()
+        found = [task for task in state.tasks.values() if task.output_files or task.current is not None]
+        if not found or random.random() < 0.1:
+            return (f"t{self._task_id(state)}:a",)
+        task = random.choice(found)
+        names = (f"t{task.id}:a", f"t{task.id}:[ab]", f"j{task.job_id or 1}:*", f"j{task.job_id or 1}:{{}}/a")
+        return tuple(random.choice(names) for _ in range(random.choice((1, 1, 2))))
+
+    def _dependencies(self, state: State) -> tuple[Dependency, ...]:
+        random = self._random
+        found = []
+        for _ in range(random.choice((0, 0, 0, 1, 2, 4))):
+            condition, job = random.choice(_CONDITIONS), random.random() < 0.3
+            if job:
+                target = random.choice((max(state.next_job_id - 1, 0), 1, 2, state.next_job_id))
+            else:
+                target = self._task_id(state)
+            found.append(Dependency(target, job, condition))
+        return tuple(found)
+
+    def _retry(self, state: State) -> Command:
+        random = self._random
+        request_id = f"r{random.randrange(20)}"
+        if random.random() < 0.6:
+            return resubmission(request_id, self._task_id(state))
+        job_id = random.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
+        drawn = random.random()
+        memory_mib = 64 if 0.4 < drawn < 0.6 else 0
+        return job_resubmission(request_id, job_id, failed_only=drawn < 0.5, memory_mib=memory_mib)
+
+    def _purge(self, state: State) -> Command:
+        random = self._random
+        if random.random() < 0.5:
+            ids = tuple(self._task_id(state) for _ in range(random.choice((0, 1, 3))))
+            return Purge(ids, random.choice(((), (1,), (max(state.next_job_id - 1, 0), _U64))))
+        before_ms = random.choice((0, self._now_ms - 30_000, self._now_ms, _U64))
+        return Purge(
+            (), (), max(before_ms, 0), random.choice(((), (TaskState.FAILED,), (TaskState.PENDING,)))
+        )
+
+    def _expire(self, state: State) -> Command:
+        return Expire(self._task_id(state))
+
+    def _vacate(self, state: State) -> Command:
+        random = self._random
+        task_id, attempt, token = self._attempt(state)
+        result = random.choice(
+            (None, b"", b"r", b"x" * 5_000, BlobRef("ab" * 32, 7), BlobRef("cd" * 32, _U64), _NO_BLOB)
+        )
+        return Vacate(
+            task_id,
+            attempt,
+            token,
+            random.choice(tuple(AttemptOutcome)),
+            random.choice(("", "boom", "\x00" * 2_000)),
+            result,
+            random.choice(((), ("n1",), ("n2", "n9", ""))),
+            random.choice((0, self._now_ms, _U64)),
+            random.choice((0, self._now_ms, _U64)),
+            random.choice(
+                (
+                    (),
+                    (),
+                    (("a", BlobRef("ab" * 32, 7, 0o600, -1)), ("b/", BlobRef("cd" * 32, 1))),
+                    (("", _NO_BLOB),),
+                )
+            ),
+        )
+
+    def _occupy(self, state: State) -> Command:
+        random = self._random
+        name = self._name(state)
+        node = state.nodes.get(name)
+        incarnation = random.choice((0 if node is None else node.incarnation, random.randrange(4)))
+        slot, reserve = random.choice((0, 1, _U32)), random.random() < 0.3
+        extra = random.choice(((), (), (1,), (0,), (1, 2), (_U32,)))
+        return Occupy(self._task_id(state), name, incarnation, slot, extra, reserve)
+
+    def _reserve(self, state: State) -> Command:
+        """Reserve a pending task on an occupied slot."""
+        waiting, busy = queries.next_pending(state, 5), queries.executing_rows(state)
+        if not waiting or not busy:
+            return self._submit(state)
+        row = self._random.choice(busy)
+        incarnation = state.nodes[row.node].incarnation
+        return Occupy(self._random.choice(waiting).id, row.node, incarnation, row.slot, reserve=True)
+
+    def _place_new(self, state: State, commands: tuple[Command, ...]) -> Command:
+        """Return a command that starts a task which does not exist yet.
+
+        ``commands`` are the earlier commands of the same log entry. One of them creates the task.
+        """
+        random = self._random
+        free = queries.free_nodes(state)
+        name = random.choice(free).name if free and random.random() < 0.8 else self._name(state)
+        node = state.nodes.get(name)
+        incarnation = 1 if node is None else node.incarnation
+        made = [at for at, command in enumerate(commands) if isinstance(command, Submit)] or [len(commands)]
+        position = random.choice((*made * 9, _U32))
+        return OccupyNew(
+            position, random.choice((0, 0, 0, 1, _U32)), name, incarnation, random.choice((0, 1))
+        )
+
+    def _cancel(self, state: State) -> Command:
+        random = self._random
+        if random.random() < 0.3:
+            return Cancel(job_id=random.choice((1, 2, 3, _U64, max(state.next_job_id - 1, 0))))
+        if random.random() < 0.1:
+            return Cancel(reason="r" * 5_000)
+        return Cancel(task_id=self._task_id(state))
+
+    def _prioritize(self, state: State) -> Command:
+        random = self._random
+        priority = random.choice((0, 5, -5, 2**31 - 1, -(2**31)))
+        if random.random() < 0.3:
+            return SetPriority(priority, job_id=random.choice((1, 2, _U64, max(state.next_job_id - 1, 0))))
+        return SetPriority(priority, self._task_id(state), random.choice((None, None, None, 1)))
+
+    def _pause(self, state: State) -> Command:
+        paused = self._random.random() < 0.5
+        if self._random.random() < 0.6:
+            return SetPaused(paused, job_id=self._random.randint(0, state.next_job_id))
+        return SetPaused(paused, self._task_id(state))
+
+    def _mark(self, state: State) -> Command:
+        task_id, attempt, token = self._attempt(state)
+        return MarkStopping(task_id, attempt, token, self._random.choice(tuple(StopReason)))
+
+    def _register(self, state: State) -> Command:
+        random = self._random
+        name, store_id = self._identity(state)
+        node = state.nodes.get(name)
+        incarnation = (1 if node is None else node.incarnation) + random.choice((0, 0, 0, 1, 1, -1))
+        if random.random() < 0.1:
+            return RegisterNode(
+                random.choice((name, name, "x" * 70)),
+                random.choice((0, 1, 77)),
+                random.choice((0, 5, _U64)),
+                random.choice(tuple(NodeRole)),
+                random.choice((0, 1, _U32)),
+                (("zone", "a"), ("zone", "b")),
+                ("noop", "noop", "sleep"),
+                "",
+            )
+        kinds = random.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
+        known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
+        if self._is_shared:
+            known = replace(known, labels=random.choice(_OFFERS))
+        invitations = [] if state.member(store_id) else [one.id for one in state.invitations]
+        ends_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
+        known = replace(known, temporary=bool(store_id % 2), ends_at_ms=ends_at_ms)
+        return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
+
+    def _lose(self, state: State) -> Command:
+        name = self._name(state)
+        node = state.nodes.get(name)
+        incarnation = self._random.choice((0 if node is None else node.incarnation, 1))
+        running = [] if node is None else [state.tasks[task].attempts[-1].token for task in node.occupants]
+        kept = tuple(token for token in running if self._random.random() < 0.3)
+        return NodeLost(name, incarnation, kept, stopped=state.applied_index % 4 == 0)
+
+    def _record(self, state: State) -> Command:
+        digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
+        holders = self._random.choice(((), ("n1", "n3"), ("nobody",)))
+        if self._random.random() < 0.2:
+            name = self._name(state)
+            return self._random.choice(
+                (
+                    DropCopies(name, (digest,)),
+                    SetDeparting(name, bool(holders)),
+                    CountLackingOutput(name, len(digest), len(holders)),
+                )
+            )
+        ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
+        running = [task_id for node in state.nodes.values() for task_id in node.occupants]
+        return RecordBlob(ref, holders, self._random.choice((0, 1, *running)), self._random.random() < 0.2)
+
+    def _wait(self, state: State) -> Command:
+        name = self._name(state)
+        incarnation = state.nodes[name].incarnation if name in state.nodes else 1
+        attempts = tuple(self._attempt(state)[2] for _ in range(self._random.randrange(3)))
+        return SetWaiting(name, incarnation + (self._random.random() < 0.1), attempts)
+
+    def _operate(self, state: State) -> Command:
+        """Return a command of an operator for a node or a setting."""
+        random, name = self._random, self._name(state)
+        match random.randrange(6):
+            case 0 | 1:
+                deadline_ms = random.choice((0, self._now_ms - 1, self._now_ms + 10_000, _U64))
+                return SetEligibility(name, random.choice((Eligibility.READY, *Eligibility)), deadline_ms)
+            case 2:
+                labels = random.choice(((), (("zone", "a"),), (("gpu", ""), ("zone", "b")), (("", "x"),)))
+                offers = random.choice(_OFFERS) if self._is_shared else ()
+                return SetLabels(
+                    name, (*labels, *offers), random.choice(((), ("zone",), ("gpu", "unheard-of")))
+                )
+            case 3:
+                lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]
+                return ForgetNode(random.choice((name, *lost)), force=random.random() < 0.1)
+            case 4:
+                invited = random.choice(("anna", "ben", "", "x" * 70))
+                invite = Invite(invited, "worker", random.randbytes(32), random.choice((0, 0, 5_000, _U64)))
+                keys = ChangeKeys(Keys(), Keys(("old", "new"), "new"))
+                return random.choice(
+                    (
+                        invite,
+                        Uninvite(invited, now=random.random() < 0.5),
+                        CompareStates(),
+                        RecordBackup("n1"),
+                        keys,
+                    )
+                )
+            case _:
+                return random.choice(
+                    (SetSettings(random.choice(_SETTINGS)), UseFormat(random.choice((0, FORMAT))))
+                )
+
+    def _task_id(self, state: State) -> int:
+        known = [task.id for task in state.tasks.values()]
+        if known and self._random.random() < 0.8:
+            return self._random.choice(known)
+        return self._random.choice((self._random.randrange(state.next_task_id + 1), 0, _U64))
+
+    def _attempt(self, state: State) -> tuple[int, int, FencingToken]:
+        random = self._random
+        current = [state.tasks[task_id] for node in state.nodes.values() for task_id in node.task_ids]
+        if current and random.random() < 0.8:
+            chosen = random.choice(current)
+            attempt, wrong = chosen.attempts[-1], random.random() < 0.1
+            return chosen.id, attempt.number + wrong, attempt.token
+        task = state.tasks.get(self._task_id(state))
+        if task is not None and task.attempts:
+            old = random.choice(task.attempts)
+            return task.id, old.number, old.token
+        return (
+            self._task_id(state),
+            random.choice((0, 1, _U32)),
+            FencingToken(random.choice((0, 1, _U64)), _U64),
+        )

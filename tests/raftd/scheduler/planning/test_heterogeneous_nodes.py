@@ -1,0 +1,106 @@
+"""Calls on nodes that differ in their version of Python, or that lack a module."""
+
+from msgspec.structs import replace
+
+from raftd.base.measured import Measured
+from raftd.leader.attach.results import vacate_command
+from raftd.scheduler.planning.missing_modules import AVOID_MS, MAX_RETURNS
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
+from raftd.scheduler.state.attach import AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
+from tests.raftd.scheduler.planning.test_prefetch import Leader
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+CALL = TaskSpec("python", ("3.11",), program="a")
+
+
+def with_nodes(*versions: str) -> SchedulerWorld:
+    world = SchedulerWorld()
+    for number, version in enumerate(versions, 1):
+        world.register(f"n{number}", kinds=("python",), labels=(("python", version),))
+    return world
+
+
+def call(world: SchedulerWorld, spec: TaskSpec = CALL) -> int:
+    return world.accept(submission(world.new_request_id(), spec)).first_task_id
+
+
+def lacks(world: SchedulerWorld, task_id: int, node: str, module: str = "numpy") -> Task:
+    """Start a call on a node that lacks a module, and wait until the call may start again."""
+    placed = world.occupy(task_id, node)
+    end = AttemptEnded(
+        task_id, placed.attempt, placed.token, AttemptOutcome.FAILED, f"no {module}", None, (), 0, 0
+    )
+    end = replace(end, measured=Measured(missing_module=module))
+    world.do(
+        vacate_command(
+            world.last_plan.missing.resolve_outcome(world.state, end, world.now_ms), world.state.settings
+        )
+    )
+    world.later(RETURN_BACKOFF_MAX_MS)
+    return world.task(task_id)
+
+
+def test_a_call_goes_only_to_nodes_with_its_python() -> None:
+    world = with_nodes("3.11", "3.12", "3.11")
+    lonely, first, _ = [call(world, replace(CALL, args=(one,))) for one in ("3.13", "3.12", "3.12")]
+    world.place()
+    assert world.executing() == {("n2", 0): first}
+    summary = explain(world.state, world.task(lonely), world.now_ms).summary
+    assert summary == "t1 waits for a node with Python 3.13; the nodes have 3.11 (n1, n3) and 3.12 (n2)"
+    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
+    assert estimate_demand(world.state, WorkerOffer(1, (("python", "3.13"),)), world.now_ms).workers == 1
+
+
+def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
+    world = with_nodes("3.11", "3.11")
+    first = lacks(world, call(world), "n1")
+    assert (first.state, first.failures) == (TaskState.PENDING, 0)
+    world.place()
+    view = PlanningView(world.state, InFlight(), memo=world.last_plan)
+    assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
+    second, other = call(world), call(world, replace(CALL, program="b"))
+    verdict = explain(world.state, world.task(second), world.now_ms, memo=world.last_plan).nodes[0]
+    assert "lacked a module" in verdict.reasons[0]
+    world.place()
+    assert world.executing() == {("n1", 0): other, ("n2", 0): first.id}
+    world.end(other)
+    world.later(AVOID_MS)
+    world.place()
+    assert world.executing()["n1", 0] == second
+
+
+def test_calls_are_neither_reserved_on_an_avoided_node_nor_withdrawn_for_it() -> None:
+    world = with_nodes("3.11", "3.11")
+    leader = Leader(world)
+    leader.seen("python", 20)
+    calls = [lacks(world, call(world), "n1").id, call(world), call(world)]
+    world.occupy(other := call(world, replace(CALL, program="b")))
+    leader.place()
+    assert world.state.nodes["n2"].task_ids == tuple(calls)
+    leader.end(other)
+    assert leader.withdrawals() == []
+
+
+def test_a_call_fails_if_all_nodes_that_fit_lack_its_module() -> None:
+    world = with_nodes("3.11", "3.11", "3.12")
+    failed = lacks(world, lacks(world, call(world), "n1").id, "n2")
+    assert failed.state is TaskState.FAILED
+    assert failed.reason.startswith("no numpy; the module is missing on n1, n2; try: ")
+    assert lacks(world, call(world), "n1").state is TaskState.FAILED
+    other = lacks(world, call(world), "n1", "scipy")
+    call(world)
+    world.place()
+    assert world.executing() == {("n2", 0): other.id}, "n2 may have this module"
+    world.end(other.id, AttemptOutcome.CRASHED)
+    assert "missing on n2, and another one on n1" in lacks(world, other.id, "n2", "torch").reason
+
+
+def test_a_call_fails_after_ten_returns() -> None:
+    world = with_nodes("3.11", "3.11")
+    task_id = call(world)
+    states = [lacks(world, task_id, "n1").state for _ in range(MAX_RETURNS)]
+    assert states == [TaskState.PENDING] * 9 + [TaskState.FAILED]

@@ -1,0 +1,232 @@
+"""Tests of tasks that require labels or several slots, of both placement policies, and of draining nodes."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, next_wakeup_ms, plan
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Eligibility,
+    Placement,
+    Settings,
+    StopReason,
+    TaskState,
+)
+from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support import EFFORT
+
+BINPACK = Settings(placement=Placement.BINPACK)
+
+
+def places(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int, ...]]]:
+    return [
+        (command.task_id, command.node, (command.slot, *command.extra_slots))
+        for command in commands
+        if isinstance(command, Occupy)
+    ]
+
+
+# --- labels -------------------------------------------------------------------------------------------------------
+
+
+def test_a_task_runs_only_on_nodes_with_all_required_labels() -> None:
+    world = SchedulerWorld()
+    world.register("n1", slots=4)
+    world.register("n2", slots=4, labels=(("gpu", "a100"),))
+    world.register("n3", slots=4, labels=(("gpu", "a100"), ("zone", "b")))
+    either = world.submit(require=(("gpu", "a100"),))
+    both = world.submit(require=(("gpu", "a100"), ("zone", "b")))
+    none = world.submit(require=(("gpu", "a100"), ("zone", "c")))
+    assert places(world.plan()) == [(either, "n2", (0,)), (both, "n3", (0,))]
+    world.set_labels("n1", ("gpu", "a100"), ("zone", "c"))
+    assert (none, "n1") in [place[:2] for place in places(world.plan())]
+
+
+def test_tasks_with_unknown_labels_do_not_block_others() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    world.submit(require=(("gpu", "a100"),), priority=9)
+    world.submit(slots=3, priority=8)
+    plain = [world.submit(), world.submit()]
+    assert [task_id for task_id, _, _ in places(world.plan())] == plain
+
+
+def test_tasks_with_required_labels_are_spread_too() -> None:
+    world = SchedulerWorld()
+    for name in ("n1", "n2"):
+        world.register(name, slots=2, labels=(("zone", "a"),))
+    world.register("n3", slots=9)
+    for _ in range(3):
+        world.submit(require=(("zone", "a"),))
+    assert [place[1:] for place in places(world.plan())] == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
+
+
+# --- policies -----------------------------------------------------------------------------------------------------
+
+
+def test_binpack_fills_one_node_before_the_next() -> None:
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=BINPACK)
+    for _ in range(5):
+        world.submit()
+    nodes = [node for _, node, _ in places(world.plan())]
+    assert nodes[0] == nodes[1] != nodes[2] == nodes[3] != nodes[4]
+
+
+def test_binpack_includes_commands_in_flight() -> None:
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=3, settings=BINPACK)
+    in_flight = InFlight()
+    world.submit()
+    world.submit("sleep")
+    first = world.plan(in_flight, max_commands=1)
+    in_flight.add(first)
+    second = world.plan(in_flight)
+    assert places(first)[0][1] == places(second)[0][1]
+
+
+def test_binpack_counts_tasks_of_all_kinds() -> None:
+    world = SchedulerWorld(["n1", "n2", "n3"], slots=4, settings=BINPACK)
+    world.occupy(world.submit(), "n2")
+    world.submit("sleep")
+    world.submit("noop", require=())
+    assert {node for _, node, _ in places(world.plan())} == {"n2"}
+
+
+def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
+    world = SchedulerWorld(["n1", "n2"], slots=2)
+    world.occupy(world.submit(), "n1")
+    world.submit()
+    assert places(world.plan())[0][1] == "n2"
+    world.state.change_settings(replace(world.state.settings, placement=Placement.BINPACK))
+    assert places(world.plan())[0][1] == "n1"
+
+
+# --- several slots ------------------------------------------------------------------------------------------------
+
+
+def test_a_task_gets_all_its_slots_on_one_node() -> None:
+    world = SchedulerWorld(["n1", "n2"], slots=2)
+    world.register("n3", slots=4)
+    world.occupy(world.submit(), "n3", 1)
+    big = world.submit(slots=3)
+    assert places(world.plan()) == [(big, "n3", (0, 2, 3))]
+
+
+def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
+    world = SchedulerWorld(["n1", "n2"], slots=2)
+    first = [world.submit() for _ in range(4)]
+    world.place()
+    big = world.submit(slots=2)
+    small = [world.submit() for _ in range(6)]
+    world.end(first[0])
+    assert places(world.plan()) == []
+    world.end(first[1])
+    # The free slots of n1 are kept for the big task now. A small task can still use the free slot of n2.
+    assert [task_id for task_id, _, _ in places(world.plan())] == [small[0]]
+    world.place()
+    world.end(first[2])
+    assert [task_id for task_id, _, _ in places(world.plan())] == [big]
+
+
+def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    running = world.submit()
+    world.occupy(running)
+    world.submit(slots=2)
+    urgent = world.submit(priority=5)
+    assert [task_id for task_id, _, _ in places(world.plan())] == [urgent]
+
+
+def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    world.register("n2", slots=4, kinds=("sleep",))
+    world.register("n3", slots=4)
+    world.set_eligibility("n3", Eligibility.CORDONED)
+    world.submit(slots=3)
+    small = [world.submit(), world.submit()]
+    assert [task_id for task_id, _, _ in places(world.plan())] == small
+    silent = Observations(disconnected=frozenset({"n1"}))
+    world.submit(slots=2)
+    assert not places(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
+
+
+@pytest.mark.ci
+@settings(max_examples=30 * EFFORT)
+@given(st.integers(1, 4), st.integers(2, 4), st.integers(0, 12), st.sampled_from(Placement))
+def test_a_task_that_needs_a_whole_node_does_not_starve(
+    nodes: int, slots: int, before: int, placement: Placement
+) -> None:
+    names = [f"n{number}" for number in range(1, nodes + 1)]
+    world = SchedulerWorld(names, slots=slots, settings=Settings(placement=placement))
+    total = nodes * slots
+    for _ in range(total + before):
+        world.submit()
+    world.place()
+    big = world.submit(slots=slots)
+    for _ in range(before + total):
+        world.submit()
+        # Always end the oldest task. So every task that runs now has ended after ``total`` iterations at most.
+        world.end(min(world.executing().values()))
+        world.place()
+        if big in world.executing().values():
+            return
+    raise AssertionError(f"t{big} still waits: {world.executing()}")
+
+
+# --- drain --------------------------------------------------------------------------------------------------------
+
+
+def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
+    world = SchedulerWorld(["n1", "n2"], slots=2)
+    task_id = world.submit(slots=2)
+    world.occupy(task_id, "n1", 0, 1)
+    deadline_ms = world.now_ms + 5_000
+    world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms)
+    assert next_wakeup_ms(world.state, world.now_ms) == deadline_ms
+    world.later(4_999)
+    assert world.plan() == ()
+    world.later(1)
+    in_flight = InFlight()
+    commands = world.plan(in_flight)
+    token = world.attempt(task_id).token
+    assert commands == (MarkStopping(task_id, 1, token, StopReason.DRAINED),)
+    in_flight.add(commands)
+    assert world.plan(in_flight) == ()
+    world.apply(*commands)
+    assert world.plan() == ()
+    assert next_wakeup_ms(world.state, world.now_ms) is None
+    world.end(task_id, AttemptOutcome.CANCELLED)
+    assert places(world.plan()) == [(task_id, "n2", (0, 1))]
+
+
+def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:
+    world = SchedulerWorld(["n1", "n2"])
+    for node, eligibility in (("n1", Eligibility.DRAINING), ("n2", Eligibility.CORDONED)):
+        world.occupy(world.submit(), node)
+        world.set_eligibility(node, eligibility)
+    world.later(10**9)
+    assert world.plan() == ()
+    assert next_wakeup_ms(world.state, world.now_ms) is None
+
+
+def test_a_drain_does_not_stop_an_attempt_twice() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.cancel(task_id)
+    world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms)
+    assert world.plan() == ()
+    world.end(task_id, AttemptOutcome.CANCELLED)
+    assert world.task(task_id).state is TaskState.CANCELLED
+
+
+def test_a_drained_node_stays_drained() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 5_000)
+    world.end(task_id)
+    assert next_wakeup_ms(world.state, world.now_ms) is None
+    world.submit()
+    assert world.plan() == ()

@@ -1,0 +1,409 @@
+"""Tests of reservations in the planner: which tasks are reserved where, and when they are withdrawn."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
+from raftd.scheduler.planning.prefetch import (
+    LATE_MS,
+    MAX_WAIT_US,
+    OVERDUE_MS,
+    Prefetcher,
+    RunTimeEstimator,
+    plan_retractions,
+)
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    Eligibility,
+    Settings,
+    StopReason,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replies import Effect, Rejection
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+
+class Leader:
+    """The leader's planner for one `SchedulerWorld`. It learns run times from the applied entries."""
+
+    def __init__(self, world: SchedulerWorld) -> None:
+        self.world = world
+        self.in_flight = InFlight()
+        self.lines = Prefetcher(world.state.nodes)
+        self.silent: frozenset[str] = frozenset()
+
+    def plan(self) -> tuple[Command, ...]:
+        view = PlanningView(self.world.state, self.in_flight, self.lines, self.world.last_plan)
+        commands = plan(view, Observations(disconnected=self.silent), self.world.now_ms)
+        self.in_flight.add(commands)
+        return commands
+
+    def applied(self, *commands: Command) -> None:
+        outcome = self.world.apply(*commands)
+        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
+        self.in_flight.remove(commands)
+        self.learn(self.world.effects)
+
+    def learn(self, effects: list[Effect]) -> None:
+        self.lines.observe(effects)
+
+    def place(self) -> None:
+        """Plan and apply until there is nothing to do."""
+        while commands := self.plan():
+            self.applied(*commands)
+
+    def seen(self, kind: str, *run_ms: int) -> None:
+        """Run tasks of this kind with these run times, so that the planner learns how long they take."""
+        for each_ms in run_ms:
+            task_id = self.world.submit(kind)
+            self.world.occupy(task_id)
+            self.learn(self.world.effects)
+            self.world.later(each_ms)
+            self.end(task_id, each_ms)
+
+    def end(self, task_id: int, run_ms: int = 1) -> None:
+        self.world.end(task_id, started_at_ms=self.world.now_ms - run_ms)
+        self.learn(self.world.effects)
+
+    def withdrawals(self) -> list[int]:
+        """Return the ids of the reserved tasks that the leader would return to the queue now."""
+        found = plan_retractions(
+            self.world.state,
+            self.lines.run_times,
+            self.in_flight.stopping,
+            self.silent,
+            self.world.now_ms,
+            self.world.last_plan.missing,
+        )
+        commands = list(found)
+        assert all(command.reason is StopReason.WITHDRAWN for command in commands)
+        return [command.task_id for command in commands]
+
+
+def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
+    return [
+        (command.task_id, command.node, command.slot)
+        for command in commands
+        if isinstance(command, Occupy) and command.reserve
+    ]
+
+
+def leading(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
+    world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
+    return world, Leader(world)
+
+
+def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
+    world, leader = leading()
+    for _ in range(3):
+        world.submit()
+    leader.place()
+    assert len(world.on_slot()) == 1
+
+
+def test_short_tasks_are_reserved_up_to_the_limit() -> None:
+    world, leader = leading(reserve_depth=3)
+    leader.seen("noop", 1)
+    tasks = [world.submit() for _ in range(6)]
+    leader.place()
+    assert world.on_slot() == tasks[:4]
+    assert world.queue() == tasks[4:]
+    leader.end(tasks[0])
+    leader.place()
+    assert world.on_slot() == tasks[1:5]
+
+
+def test_the_expected_wait_limits_the_number_of_reservations() -> None:
+    world, leader = leading(reserve_depth=100)
+    leader.seen("noop", MAX_WAIT_US * 2 // 5 // 1_000)
+    tasks = [world.submit() for _ in range(6)]
+    leader.place()
+    assert world.on_slot() == tasks[:3]
+
+
+def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
+    world, leader = leading()
+    leader.seen("sleep", 500)
+    leader.seen("noop", 1)
+    first = world.submit("sleep")
+    world.submit("noop")
+    leader.place()
+    assert world.on_slot() == [first]
+    leader.end(first, 500)
+    leader.place()
+    world.submit("sleep")
+    leader.place()
+    assert len(world.on_slot()) == 1
+
+
+def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
+    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
+    history = []
+    for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
+        task_id = world.submit()
+        world.occupy(task_id)
+        world.later(run_ms)
+        world.end(task_id, started_at_ms=world.now_ms - run_ms)
+        times.observe(world.task(task_id))
+        history.append(times.estimate_us("noop") is not None)
+    assert history[:5] == [True, True, False, False, False]
+    assert history[-1]
+
+
+def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
+    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
+    task_id = world.submit()
+    for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
+        world.later(100_000)
+        world.occupy(task_id)
+        world.end(task_id, outcome, started_at_ms=world.now_ms - 1)
+        times.observe(world.task(task_id))
+    assert times.estimate_us("noop") is None
+
+
+def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
+    world, leader = leading("n1", "n2", reserve_depth=2)
+    leader.seen("noop", 1)
+    tasks = [world.submit() for _ in range(5)]
+    leader.place()
+    assert world.on_slot("n1") == [tasks[0], tasks[2], tasks[4]]
+    assert world.on_slot("n2") == [tasks[1], tasks[3]]
+
+
+@pytest.mark.parametrize("why", ["cordoned", "silent", "lost", "stopping", "overdue"])
+def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
+    world, leader = leading()
+    leader.seen("noop", 1)
+    head = world.submit()
+    leader.place()
+    match why:
+        case "cordoned":
+            world.set_eligibility("n1", Eligibility.CORDONED)
+        case "silent":
+            leader.silent = frozenset({"n1"})
+        case "lost":
+            world.lose("n1")
+        case "stopping":
+            world.cancel(head)
+        case "overdue":
+            world.later(OVERDUE_MS + 1)
+    leader.learn(world.effects)
+    world.submit()
+    assert reserved(leader.plan()) == []
+
+
+def test_reservations_in_flight_count() -> None:
+    world, leader = leading(reserve_depth=2)
+    leader.seen("noop", 1)
+    leader.applied(submission("head", TaskSpec("noop")))
+    leader.place()
+    tasks = [world.submit() for _ in range(4)]
+    first = leader.plan()
+    assert [task_id for task_id, _, _ in reserved(first)] == tasks[:2]
+    assert leader.plan() == ()
+    leader.applied(*first)
+    assert leader.in_flight == InFlight()
+    assert leader.plan() == ()
+
+
+def test_a_dropped_reservation_is_proposed_again() -> None:
+    world, leader = leading(reserve_depth=2)
+    leader.seen("noop", 1)
+    tasks = [world.submit() for _ in range(3)]
+    first = leader.plan()
+    leader.in_flight.remove(first)
+    leader.lines.mark_dirty("n1")
+    assert leader.plan() == first
+    assert [task_id for task_id, _, _ in reserved(first)] == tasks[1:]
+
+
+def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
+    """While a task waits that needs a free slot, the leader reserves slots for no other tasks.
+
+    A task needs a free slot if its run time is unknown. A reserved slot does not become free: when its task ends, the
+    next task starts at once.
+    """
+    world, leader = leading(reserve_depth=2)
+    leader.seen("noop", 1)
+    first = world.submit("noop")
+    world.occupy(first)
+    leader.learn(world.effects)
+    long = world.submit("sleep")  # not reserved, because its run time is unknown
+    later = [world.submit("noop") for _ in range(3)]
+    leader.place()
+    assert world.on_slot() == [first]
+    leader.end(first)
+    leader.place()
+    assert world.on_slot() == [long]
+    assert world.queue() == later
+
+
+def test_a_task_that_has_started_before_is_not_reserved() -> None:
+    world, leader = leading()
+    leader.seen("noop", 1)
+    tried, head = world.submit(retries=3), world.submit()
+    world.run(tried, AttemptOutcome.CRASHED)
+    world.occupy(head)
+    leader.learn(world.effects)
+    leader.place()
+    assert world.on_slot() == [head]
+
+
+def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
+    world, leader = leading("n1", "n2", reserve_depth=8)
+    leader.seen("noop", 9)
+    head, second, third = (world.submit() for _ in range(3))
+    world.occupy(head, "n1")
+    world.reserve(second, "n1")
+    world.reserve(third, "n1")
+    assert leader.withdrawals() == [third]
+    leader.silent = frozenset({"n2"})
+    assert leader.withdrawals() == []
+    leader.silent = frozenset()
+    world.submit()
+    assert leader.withdrawals() == [], "another task is already reserved on it"
+
+
+def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idle() -> None:
+    world, leader = leading("n1", "n2")
+    leader.seen("noop", 1)
+    head, second = world.submit(), world.submit()
+    world.occupy(head, "n1")
+    world.reserve(second, "n1")
+    assert leader.withdrawals() == []
+    world.later(LATE_MS + 1)
+    assert leader.withdrawals() == [second]
+
+
+@pytest.mark.parametrize("why", ["stopping", "overdue"])
+def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: str) -> None:
+    world, leader = leading()
+    leader.seen("noop", 1)
+    head, second = world.submit(), world.submit()
+    leader.place()
+    assert leader.withdrawals() == []
+    match why:
+        case "stopping":
+            world.cancel(head)
+        case "overdue":
+            world.later(OVERDUE_MS + 1)
+    assert leader.withdrawals() == [second]
+    attempt = world.attempt(second)
+    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
+    leader.in_flight.add([stop])
+    assert leader.withdrawals() == []
+    leader.applied(stop)
+    assert leader.withdrawals() == []
+
+
+def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
+    world, leader = leading()
+    leader.seen("noop", 1)
+    _, second = world.submit(), world.submit()
+    leader.place()
+    world.set_eligibility("n1", Eligibility.CORDONED)
+    leader.learn(world.effects)
+    attempt = world.attempt(second)
+    stop = MarkStopping(second, attempt.number, attempt.token, StopReason.WITHDRAWN)
+    assert leader.plan() == (stop,)
+    assert leader.withdrawals() == []
+
+
+def test_a_task_is_reserved_only_on_nodes_with_its_labels() -> None:
+    world, leader = leading("n1", "n2")
+    leader.seen("noop", 1)
+    world.set_labels("n2", ("gpu", "yes"))
+    leader.learn(world.effects)
+    heads = [world.submit() for _ in range(2)]
+    leader.place()
+    spec = TaskSpec("noop", require=(("gpu", "yes"),))
+    wanting = [world.accept(submission(f"gpu {n}", spec)).first_task_id for n in range(2)]
+    leader.place()
+    assert [world.on_slot("n1"), world.on_slot("n2")] == [heads[:1], [heads[1], *wanting]]
+
+
+def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
+    world, leader = leading(slots=2)
+    leader.seen("noop", 1)
+    first = [world.submit() for _ in range(2)]
+    leader.place()
+    wide = world.submit("noop", slots=2)
+    later = [world.submit() for _ in range(2)]
+    leader.place()
+    assert world.on_slot() == first[:1]
+    for task_id in first:
+        leader.end(task_id)
+        leader.place()
+    assert world.executing() == {("n1", 0): wide, ("n1", 1): wide}
+    assert world.queue() == later
+
+
+def placed_at_once(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
+    view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.last_plan)
+    commands = place_new_tasks(view, Observations(disconnected=leader.silent), batch, leader.world.now_ms)
+    leader.in_flight.add(commands)
+    return [(each.position, each.offset, each.node, each.slot) for each in commands]
+
+
+def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> None:
+    _, leader = leading("n1", "n2", slots=2)
+    single = submission("a", TaskSpec("noop"))
+    array = submission("b", TaskSpec("render-tile"), ArraySpec(5, 9))
+    assert placed_at_once(leader, single, array) == [
+        (0, 0, "n1", 0),
+        (1, 0, "n2", 0),
+        (1, 1, "n1", 1),
+        (1, 2, "n2", 1),
+    ]
+    assert placed_at_once(leader, submission("c", TaskSpec("noop"))) == [], (
+        "planned commands that are not applied yet count"
+    )
+
+
+def test_the_new_task_with_the_higher_priority_is_placed_first() -> None:
+    _, leader = leading()
+    low, high = submission("a", TaskSpec("noop")), submission("b", TaskSpec("noop", priority=1))
+    assert placed_at_once(leader, low, high) == [(1, 0, "n1", 0)]
+
+
+def test_new_tasks_are_not_placed_before_older_ones() -> None:
+    world, leader = leading("n1", "n2")
+    older = world.submit()
+    batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
+    assert placed_at_once(leader, *batch) == []
+    leader.in_flight.add((Occupy(older, "n1", 1, 0),))
+    assert placed_at_once(leader, *batch) == [(0, 0, "n2", 0)]
+
+
+@pytest.mark.parametrize(
+    "spec", [TaskSpec("noop", delay_ms=5), TaskSpec("noop", slots=5), TaskSpec("unheard-of")]
+)
+def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
+    _, leader = leading("n1", slots=4)
+    assert placed_at_once(leader, submission("a", spec)) == []
+
+
+def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
+    _, leader = leading()
+    command = OccupyNew(0, 0, "n1", 1, 0)
+    leader.in_flight.add((command,))
+    assert leader.in_flight.slots == {"n1": {0}}
+    leader.in_flight.remove((command,))
+    assert leader.in_flight == InFlight()
+
+
+def test_the_reservations_of_several_nodes_can_be_full_at_the_same_time() -> None:
+    world, leader = leading("n1", "n2", "n3", reserve_depth=1)
+    leader.seen("noop", 1)
+    tasks = [world.submit() for _ in range(12)]
+    leader.place()
+    while world.executing():
+        for (node, _), task_id in world.executing().items():
+            assert len(world.on_slot(node)) <= 2
+            leader.end(task_id)
+        leader.place()
+    assert all(world.task(task_id).state is TaskState.SUCCEEDED for task_id in tasks)

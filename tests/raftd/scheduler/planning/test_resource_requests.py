@@ -1,0 +1,296 @@
+"""Tasks that need memory, GPUs or named limits: where and when they start, and what is kept free for them."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.scheduler.planning.planner import InFlight
+from raftd.scheduler.rules import limits
+from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
+from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.resources import rounded_up
+from tests.raftd.scheduler.planning.test_planner import apply_unchecked, calls_of
+from tests.raftd.scheduler.planning.test_prefetch import Leader, placed_at_once
+from tests.raftd.scheduler.reads.test_explain import explained, reasons
+from tests.raftd.scheduler.world import (
+    SchedulerWorld,
+    graph,
+    job_resubmission,
+    registration,
+    resubmission,
+    submission,
+)
+
+LABELS = (("gpus", "0,1"), ("mem", "8G"))
+
+
+def needs(mem: int = 0, gpus: float = 0, **limits: int) -> Needs:
+    """Return needs with the memory in GiB."""
+    return Needs(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
+
+
+def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:
+    """Return nodes with 8G and two GPUs each."""
+    world = SchedulerWorld(settings=settings)
+    for number in range(1, nodes + 1):
+        world.register(f"n{number}", slots=slots, labels=LABELS)
+    return world
+
+
+def running(world: SchedulerWorld) -> list[int]:
+    return sorted(set(world.executing().values()))
+
+
+def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
+    """Submit tasks, let the planner start those that it can, and return the ids of all."""
+    task_ids = [world.submit(needs=one) for one in all_needs]
+    world.place()
+    return task_ids
+
+
+def test_each_task_gets_the_fullest_gpus_that_have_room() -> None:
+    world = cluster(slots=8)
+    half, whole, quarter, too_much = started(world, *[needs(gpus=gpus) for gpus in (0.5, 1, 0.25, 0.5)])
+    assert [world.attempt(one).gpus for one in (half, whole, quarter)] == [("0",), ("1",), ("0",)]
+    world.end(whole)
+    world.end(quarter)
+    world.place()
+    assert world.attempt(too_much).gpus == ("0",)
+
+
+@pytest.mark.parametrize("wanted", [needs(mem=5), needs(gpus=2), needs(db=1)])
+def test_neither_the_planner_nor_a_stale_command_books_anything_twice(wanted: Needs) -> None:
+    world, in_flight = cluster(), InFlight()
+    first, second = world.submit(needs=wanted), world.submit(needs=wanted)
+    commands = world.plan()
+    in_flight.add(commands)
+    assert len(commands) == 1
+    assert world.plan(in_flight) == ()
+    world.apply(*commands, Occupy(second, "n1", 1, 1))
+    assert running(world) == [first]
+    assert world.refused(Occupy(second, "n1", 1, 0, reserve=True)) == "rejected"
+    world.end(first)
+    assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
+
+
+@pytest.mark.parametrize("wanted", [needs(mem=9), needs(gpus=3), needs(mem=9, db=1)])
+def test_a_task_that_is_larger_than_all_nodes_blocks_no_other(wanted: Needs) -> None:
+    world = cluster(slots=2)
+    huge, *others = started(world, wanted, needs(8, 2, db=1), None)
+    assert running(world) == others
+    assert not explained(world, huge).nodes[0].fits
+
+
+def test_tasks_go_on_if_labels_are_lowered_and_new_ones_wait() -> None:
+    world = cluster()
+    (first,) = started(world, needs(6, 2))
+    world.set_labels("n1", ("gpus", "1"), ("mem", "2G"))
+    memory, gpu, limited = started(world, needs(mem=1), needs(gpus=1), needs(db=1))
+    assert running(world) == [first, limited]
+    world.end(first)
+    world.place()
+    assert running(world) == [memory, gpu, limited]
+    assert world.attempt(gpu).gpus == ("1",)
+
+
+@pytest.mark.parametrize("other_owner", ["", "ben"])
+@pytest.mark.parametrize(
+    ("slots", "large", "small"),
+    [
+        (4, None, [None]),
+        (1, needs(mem=8), [needs(mem=2)]),
+        (1, needs(gpus=2), [needs(gpus=0.5)]),
+        (1, needs(gpus=1), [None]),
+        (3, needs(6, 2), [None, needs(mem=3), needs(gpus=1)]),
+        (1, needs(a=1, b=1), [needs(a=1), needs(b=1)]),
+        (1, needs(8, db=3), [needs(mem=2), needs(db=3)]),
+    ],
+)
+def test_a_large_task_starts_although_small_ones_keep_coming(
+    slots: int, large: Needs | None, small: list[Needs | None], other_owner: str
+) -> None:
+    world = cluster(2)
+    for wanted in small * (8 // len(small)):
+        world.submit(needs=wanted, owner=other_owner)
+    world.place()
+    task_id = world.submit(slots=slots, needs=large)
+    for _ in range(20):
+        oldest = world.task(running(world)[0])
+        world.submit(needs=oldest.spec.needs, owner=other_owner)
+        world.end(oldest.id)
+        world.place()
+        if task_id in running(world):
+            return
+    raise AssertionError(explained(world, task_id))
+
+
+def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
+    world = cluster(slots=8)
+    first, _, third, *_ = started(world, *[needs(gpus=1)] * 3, needs(1, 1), *[None] * 9)
+    assert world.free() == {"n1": 1}
+    assert placed_at_once(Leader(world), submission("new", TaskSpec("sleep"))) == []
+    world.end(first)
+    world.place()
+    assert third in running(world)
+    assert world.free() == {"n1": 1}
+
+
+def test_a_task_at_its_limit_keeps_nothing_free() -> None:
+    world = cluster(slots=2)
+    first, _, other = started(world, needs(db=1), needs(8, db=1), needs(mem=8))
+    assert running(world) == [first, other]
+
+
+def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> None:
+    world = cluster(2, slots=2, settings=Settings(reserve_depth=2))
+    leader = Leader(world)
+    leader.seen("noop", 1)
+    world.occupy(world.submit("sleep", needs=needs(gpus=2)))
+    world.set_labels("n1", ("gpus", "0,1,2"))
+    world.submit("sleep", needs=needs(gpus=3))  # the plan keeps GPUs for this one only
+    for _ in range(3):
+        world.submit()
+    leader.place()
+    task_id = world.submit("sleep", needs=needs(gpus=2))
+    for _ in range(6):
+        world.submit()
+        leader.place()
+        if task_id in running(world):
+            return
+        leader.end(world.on_slot("n2")[0])
+    raise AssertionError(explained(world, task_id))
+
+
+@pytest.mark.parametrize(
+    ("parent", "large", "child"),
+    [
+        (needs(mem=4), needs(mem=6), needs(mem=4)),
+        (needs(gpus=1), needs(gpus=2), needs(gpus=1)),
+        (needs(a=1), needs(a=1, b=1), needs(b=1)),
+        (needs(mem=4), needs(6, b=1), needs(b=1)),
+    ],
+)
+def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
+    parent: Needs, large: Needs, child: Needs
+) -> None:
+    world = cluster()
+    parent_id, large_id, child_id = started(world, parent, large, child)
+    assert running(world) == [parent_id]
+    assert f"kept for t{large_id}" in explained(world, child_id).summary
+    world.wait(parent_id)
+    world.place()
+    assert running(world) == [parent_id, child_id]
+    assert f"t{parent_id} waits for other tasks" in explained(world, large_id).summary
+
+
+def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
+    world = cluster()
+    world.register("n2")
+    *_, task_id = started(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
+    assert reasons(explained(world, task_id)) == {
+        "n1": (
+            "its memory is used by t1: 2G free, 4G needed",
+            "its GPUs are used by t2: 1.5 free, 2 needed",
+            "the limit db=1 is used by t2",
+        ),
+        "n2": ("it offers no memory", "it has no GPUs"),
+    }
+
+
+def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends() -> None:
+    world = cluster(2)
+    first, second = started(world, needs(db=1), needs(db=1))
+    world.do(NodeLost("n1", 1, (world.attempt(first).token,)))
+    assert world.plan() == ()
+    world.lose("n1")
+    world.place()
+    assert (running(world), world.task(second).state) == ([first], TaskState.PENDING)
+
+
+def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
+    world = cluster(settings=Settings(max_array=2))
+    one, two = TaskSpec("noop", needs=needs(db=1)), TaskSpec("noop", needs=needs(db=2))
+    assert world.refused(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
+    for name, array in (("small", ArraySpec(0, 1)), ("large", ArraySpec(0, 4))):
+        world.cancel_job(world.accept(submission(name, one, array)).job_id or 0)
+    world.accept(submission("other", two, ArraySpec(0, 2)))
+    while world.queue():
+        for command in (
+            submission("r", one),
+            graph("r", GraphTask(one)),
+            resubmission("r", 1),
+            job_resubmission("r", 1),
+            job_resubmission("r", 2),
+        ):
+            assert world.refused(command) == "invalid_request"
+        world.run(world.queue()[0])
+    world.accept(job_resubmission("r", 2))
+
+
+def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
+    world = cluster()
+    world.accept(submission("array", TaskSpec("noop", needs=needs(db=1)), ArraySpec(0, 4)))
+    other = submission("other", TaskSpec("noop", needs=needs(db=2)))
+    while world.queue():
+        assert world.refused(other) == "invalid_request"
+        world.run(world.queue()[0])
+    world.accept(other)
+
+
+def limited(owner: str, *names: str) -> TaskSpec:
+    return TaskSpec("noop", owner=owner, needs=needs(0, 0, **dict.fromkeys(names, 1)))
+
+
+def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 8)
+    world = cluster()
+    assert world.refused(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
+    world.cancel(world.accept(submission("old", limited("sam", "c"))).first_task_id)
+    world.accept(submission("own", limited("sam", "a", "b"), ArraySpec(0, 2)))
+    world.accept(submission("anna", limited("anna", "c", "d")))
+    for command in (
+        submission("r", limited("sam", "e")),
+        submission("r", limited("sam", "d")),  # or sam could keep the names of others in use
+        resubmission("r", 1),
+    ):
+        assert world.refused(command) == "invalid_request"
+    world.cancel(world.accept(submission("known", limited("sam", "a"))).first_task_id)
+    world.cancel_job(1)
+    world.accept(resubmission("r", 1))
+
+
+def test_a_refusal_because_of_a_limit_names_a_task_and_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 4)
+    world = cluster()
+    for owner in ("sam", "bob", "eve", "ada"):
+        world.accept(submission(owner, limited(owner, owner)))
+    too_many = world.do(submission("r", limited("anna", "new")))
+    other_number = world.do(submission("r", TaskSpec("noop", owner="anna", needs=needs(sam=2))))
+    assert isinstance(too_many, Rejection)
+    assert isinstance(other_number, Rejection)
+    assert ("t4 of ada" in too_many.message, "t1 of sam" in other_number.message) == (True, True)
+    world.accept(submission("r", limited("anna", "sam")))
+
+
+def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
+    costs = []
+    for nodes in (1, 50):
+        world = SchedulerWorld()
+        apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
+        specs = [TaskSpec("noop", needs=Needs(rounded_up(9_000 + 99 * n)), owner=str(n)) for n in range(300)]
+        apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
+        costs.append(calls_of(world.plan))
+    assert costs[1] < 1.5 * costs[0]
+
+
+@pytest.mark.parametrize(
+    ("slots", "gpus", "slot", "wanted"), [(1, 1, 1, "1"), (2, 1, 2, "1"), (1, 0.5, 1, "0")]
+)
+def test_a_slot_gets_the_same_gpu_also_if_all_are_free(
+    slots: int, gpus: float, slot: int, wanted: str
+) -> None:
+    world = cluster()
+    task_id = world.submit(needs=needs(gpus=gpus), slots=slots)
+    world.occupy(task_id, "n1", *range(slot, slot + slots))
+    assert world.attempt(task_id).gpus == (wanted,)

@@ -1,0 +1,95 @@
+"""How many more workers the waiting tasks would fill."""
+
+from typing import Any
+
+import pytest
+
+from raftd.errors import InvalidRequest
+from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
+from raftd.scheduler.state.model import ArraySpec, Dependency, Needs, TaskSpec
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
+
+
+def submit(world: SchedulerWorld, count: int, at_once: int = 0, kind: str = "noop", **fields: Any) -> None:
+    array = ArraySpec(1, count, max_running=at_once)
+    world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
+
+
+def workers(world: SchedulerWorld, offer: WorkerOffer = OFFER) -> int:
+    return estimate_demand(world.state, offer, world.now_ms).workers
+
+
+@pytest.fixture
+def world() -> SchedulerWorld:
+    world = SchedulerWorld()
+    world.register("n1", slots=2)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, 3),
+        ({"slots": 3}, 9),
+        ({"needs": Needs(memory_mib=3072)}, 5),
+        ({"needs": Needs(milli_gpus=600)}, 5),
+        ({"needs": Needs(limits=(("db", 5),))}, 2),
+        ({"at_once": 4}, 1),
+        ({"run_timeout_ms": 60_000}, 3),
+    ],
+)
+def test_nine_tasks_fill_workers_by_all_that_they_need(
+    world: SchedulerWorld, fields: Any, expected: int
+) -> None:
+    submit(world, 9, **fields)
+    assert workers(world) == expected
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"slots": 5},
+        {"require": (("zone", "a"),)},
+        {"needs": Needs(memory_mib=16_384)},
+        {"needs": Needs(milli_gpus=3_000)},
+        {"run_timeout_ms": 3_600_000},
+        {"kind": "sleep"},
+    ],
+)
+def test_tasks_that_the_worker_could_not_run_are_only_reported(world: SchedulerWorld, fields: Any) -> None:
+    submit(world, 9, **fields)
+    found = estimate_demand(
+        world.state, WorkerOffer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms
+    )
+    assert found.workers == 0
+    assert [(one.task_id, one.count, bool(one.reasons)) for one in found.classes] == [(1, 9, True)]
+
+
+def test_small_tasks_share_workers_with_large_ones(world: SchedulerWorld) -> None:
+    submit(world, 2)
+    submit(world, 2, slots=3)
+    assert workers(world) == 2
+
+
+def test_a_limit_counts_running_tasks_and_all_classes(world: SchedulerWorld) -> None:
+    for owner in ("anna", "bob"):
+        submit(world, 5, needs=Needs(limits=(("db", 3),)), owner=owner)
+    world.occupy(1)
+    assert workers(world, WorkerOffer(1)) == 2
+
+
+def test_tasks_count_only_when_they_may_start(world: SchedulerWorld) -> None:
+    submit(world, 1, delay_ms=1_000)
+    world.submit_after(Dependency(1))
+    assert workers(world) == 0
+    world.later(1_000)  # without a free slot, no entry follows that would move the task into the queue
+    assert workers(world, WorkerOffer(1)) == 1
+
+
+def test_the_work_for_an_answer_is_bounded(world: SchedulerWorld) -> None:
+    submit(world, 100)
+    assert workers(world, WorkerOffer(1)) == MAX_WORKERS
+    with pytest.raises(InvalidRequest):
+        workers(world, WorkerOffer(1 << 31))

@@ -1,0 +1,183 @@
+"""Tests of the explanations why a task is not running."""
+
+from msgspec.structs import replace
+
+from raftd.scheduler.reads.explain import Explanation, explain
+from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Condition,
+    Dependency,
+    Eligibility,
+    StopReason,
+    TaskSpec,
+)
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+
+def explained(world: SchedulerWorld, task_id: int, *silent: str) -> Explanation:
+    return explain(world.state, world.task(task_id), world.now_ms, frozenset(silent))
+
+
+def reasons(explanation: Explanation) -> dict[str, tuple[str, ...]]:
+    return {verdict.node: verdict.reasons for verdict in explanation.nodes}
+
+
+def after(world: SchedulerWorld, *dependencies: Dependency, delay_ms: int = 0) -> int:
+    command = submission(world.new_request_id(), TaskSpec("noop", delay_ms=delay_ms))
+    return world.accept(replace(command, after=dependencies)).first_task_id
+
+
+def test_a_task_whose_node_is_unreachable_is_explained() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
+    told = explain(world.state, world.task(task_id), world.now_ms, lease_left_ms=8_001)
+    wait = "n1 to come back; if it does not within 9 s, the task starts elsewhere"
+    assert told.waits == (wait,)
+    assert told.summary == f"t1 runs on n1, slot 0, attempt 1; waits for {wait}"
+
+
+def test_a_running_or_ended_task_is_explained() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    task_id = world.submit(slots=2)
+    world.occupy(task_id, "n1", 0, 1)
+    assert explained(world, task_id) == Explanation(
+        world.task(task_id), "t1 runs on n1, slots 0, 1, attempt 1"
+    )
+    world.stop(task_id, StopReason.DRAINED)
+    assert explained(world, task_id).summary.endswith("asked to stop: its node is drained")
+    world.end(task_id)
+    assert explained(world, task_id).summary == "t1 has succeeded"
+    failed = world.submit()
+    world.run(failed, AttemptOutcome.FAILED)
+    assert explained(world, failed).summary == "t2 has failed: boom"
+    cancelled = world.submit()
+    world.cancel(cancelled)
+    assert explained(world, cancelled).summary == "t3 was cancelled: cancelled"
+
+
+def test_dependencies_are_listed_with_their_states() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second = world.submit(), world.submit()
+    world.occupy(first)
+    waiting = after(world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500)
+    explanation = explained(world, waiting)
+    assert explanation.waits == (
+        "t1 (running) to succeed",
+        "t2 (pending) to end",
+        "the end of its delay, in 2.5 s",
+    )
+    assert explanation.summary == "t3 waits for t1 (running) to succeed, and 2 more"
+
+
+def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.submit_array(3)
+    waiting = after(world, Dependency(job.job_id or 0, job=True))
+    world.run(job.first_task_id)
+    assert explained(world, waiting).waits == ("all tasks of j1 to succeed (2 have not ended)",)
+
+
+def test_the_time_and_reason_of_a_retry_are_explained() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit(retries=1)
+    world.run(task_id, AttemptOutcome.FAILED)
+    wait = explained(world, task_id).waits[0]
+    assert wait.startswith("the retry after attempt 1 (failed), in ")
+
+
+def test_all_missing_requirements_of_a_node_are_listed() -> None:
+    world = SchedulerWorld()
+    world.register("n1", slots=1, kinds=("sleep",))
+    world.register("n2", slots=2, labels=(("gpu", "h100"),))
+    world.register("n3", slots=2, labels=(("gpu", "a100"),))
+    world.register("n4", slots=2, labels=(("gpu", "a100"),))
+    world.register("n5", slots=2, labels=(("gpu", "a100"),))
+    world.register("n7", slots=2, labels=(("gpu", "a100"),))
+    world.set_eligibility("n3", Eligibility.CORDONED)
+    world.lose("n4")
+    world.set_eligibility("n4", Eligibility.DRAINING)
+    world.occupy(world.submit(), "n7")
+    task_id = world.submit(require=(("gpu", "a100"),), slots=2)
+    explanation = explained(world, task_id, "n5")
+    assert reasons(explanation) == {
+        "n1": (
+            "it does not offer tasks of kind noop",
+            "label gpu=a100 is missing",
+            "it has 1 slot, 2 are needed",
+        ),
+        "n2": ("label gpu is h100, not a100",),
+        "n3": ("it is cordoned",),
+        "n4": ("it is lost", "it is draining"),
+        "n5": ("it has no working connection to the leader",),
+        "n7": ("1 of its 2 slots is free, 2 are needed",),
+    }
+    assert [verdict.node for verdict in explanation.nodes if verdict.fits] == ["n7"]
+    assert not [verdict for verdict in explanation.nodes if verdict.available]
+    assert explanation.summary == "t2 waits for 2 slots of one node to become free"
+
+
+def test_a_task_that_no_node_can_run_is_explained() -> None:
+    world = SchedulerWorld(["n1", "n2"])
+    task_id = world.submit(require=(("gpu", ""),))
+    assert explained(world, task_id).summary == "t1 waits for a node that can run it; none of the 2 nodes can"
+
+
+def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
+    world = SchedulerWorld(["n1"])
+    world.register("n2", kinds=("other",))
+    world.occupy(world.submit())
+    world.submit("other")
+    world.submit(slots=7)
+    world.submit(priority=5)
+    world.submit("sleep")
+    task_id = world.submit()
+    world.submit()
+    explanation = explained(world, task_id)
+    assert explanation.ahead == 2
+    assert (
+        explanation.summary
+        == f"t{task_id} waits for a slot to become free; 2 tasks are before it in the queue"
+    )
+    assert reasons(explanation)["n1"] == ("all its slots are busy",)
+
+
+def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
+    world = SchedulerWorld(["n1"])
+    explanation = explained(world, world.submit())
+    assert explanation.summary == "t1 is about to start"
+    assert explanation.waits == ()
+    assert explanation.nodes[0].available
+
+
+def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    world.occupy(world.submit())
+    big = world.submit(slots=2)
+    small = world.submit()
+    assert reasons(explained(world, small)) == {
+        "n1": (f"its free slots are kept for t{big}, which needs 2 slots",)
+    }
+    assert reasons(explained(world, big)) == {"n1": ("1 of its 2 slots is free, 2 are needed",)}
+    urgent = world.submit(priority=9)
+    assert explained(world, urgent).nodes[0].available
+
+
+def test_a_reserved_task_lists_the_tasks_before_it() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second, third = world.submit(), world.submit(), world.submit()
+    world.occupy(first)
+    world.reserve(second)
+    world.reserve(third)
+    assert explained(world, third).waits == ("its turn on slot 0 of n1, after t1, t2",)
+
+
+def test_an_explanation_changes_nothing() -> None:
+    world = SchedulerWorld(["n1"], slots=3)
+    tasks = [world.submit(slots=2), world.submit(), world.submit(slots=3)]
+    before = world.state.freeze()
+    for task_id in tasks:
+        explained(world, task_id)
+    assert world.state.freeze() == before

@@ -1,0 +1,59 @@
+"""The unfinished jobs, and the estimate of the time that they still need."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.scheduler.reads import job_progress
+from raftd.scheduler.state.model import Settings
+from raftd.scheduler.state.replicated import State
+from tests.raftd.scheduler.world import SchedulerWorld
+
+
+def lefts(world: SchedulerWorld) -> list[int | None]:
+    """Return the estimate for each unfinished job."""
+    return [row.left_ms for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, 10)]
+
+
+def test_the_estimate_follows_the_rate_of_the_job() -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.submit_array(10)
+    assert lefts(world) == [None], "no task has run"
+    for task_id in job.task_ids[:5]:
+        world.occupy(task_id)
+        world.later(2_000)
+        world.end(task_id)
+    assert lefts(world) == [10_000]
+    world.occupy(job.task_ids[5])
+    assert lefts(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
+
+
+@pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
+def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=max_array, tasks_kept=1))
+    job = world.submit_array(6)
+    for task_id in job.task_ids[:4]:
+        world.run(task_id)
+    assert job.first_task_id not in world.state.tasks
+    [row] = job_progress.list_progress(world.state, 0, 10)
+    assert job_progress.job_title(row.job, row.spec) == "render-tile {}"
+
+
+def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
+    first, second = world.submit_array(1), world.submit_array(1)
+    world.run(first.first_task_id)
+    ended = world.state.jobs[first.job_id or 0]
+    assert job_progress.job_title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile {}"
+    world.run(second.first_task_id)
+    assert first.first_task_id not in world.state.tasks
+    assert job_progress.job_title(ended, job_progress.sample_spec(world.state, ended)) == "render-tile"
+
+
+def test_only_unfinished_jobs_are_listed() -> None:
+    world = SchedulerWorld(["n1"])
+    first, second = world.submit_array(1), world.submit_array(2)
+    world.run(first.task_ids[0])
+    [row] = job_progress.list_progress(world.state, 0, 10)
+    assert (row.job.id, job_progress.job_title(row.job, row.spec)) == (second.job_id, "render-tile {}")
+    assert State.thaw(world.state.freeze()).indexes.unfinished_jobs == world.state.indexes.unfinished_jobs

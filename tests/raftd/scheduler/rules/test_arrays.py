@@ -1,0 +1,160 @@
+"""Arrays: their indexes, how many of their tasks run at the same time, and submitting their failed tasks again."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.wire import submission_to_wire
+from raftd.codec.api import decode_submission
+from raftd.errors import InvalidRequest
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.placeholders import task_args
+from raftd.scheduler.state.replies import Accepted
+from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
+
+
+@given(st.sets(st.integers(0, 40), min_size=1))
+def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
+    array = ArraySpec.of(indexes)
+    assert array.indexes == tuple(sorted(indexes))
+    assert array.size == len(indexes)
+    assert all(before < after for before, after in pairwise((array.last_index, *array.further_indexes)))
+
+
+def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
+    with pytest.raises(InvalidRequest, match="max_running"):
+        submission_to_wire(Submission("noop", array=ArrayRange(0, 1, max_running=2**32)))
+    with pytest.raises(InvalidRequest, match="max_running"):
+        decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), 0)
+
+
+def test_an_array_without_indexes_is_refused() -> None:
+    with pytest.raises(ValueError, match="at least one index"):
+        ArraySpec.of([])
+
+
+def limited(world: SchedulerWorld, count: int, max_running: int, *, retries: int = 0) -> Accepted:
+    spec = TaskSpec("render-tile", args=("{}",), retries=retries)
+    return world.accept(
+        submission(world.new_request_id(), spec, ArraySpec(0, count - 1, max_running=max_running))
+    )
+
+
+def test_the_tasks_of_a_list_have_its_indexes() -> None:
+    world = SchedulerWorld(["n1"])
+    array = ArraySpec.of([4, 8, 15])
+    job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
+    assert [task_args(world.task(task_id)) for task_id in job.task_ids] == [("4",), ("8",), ("15",)]
+
+
+def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
+    world = SchedulerWorld(["n1", "n2"], slots=4)
+    job = limited(world, 6, 2)
+    other = world.submit()
+    first, second, third, *_ = job.task_ids
+    assert world.queue() == [first, second, other]
+    world.place()
+    assert sorted(world.executing().values()) == [first, second, other]
+    assert world.plan() == ()
+    world.end(first)
+    assert world.queue() == [third]
+    ended = 1
+    while world.state.jobs[1].succeeded < 6:
+        world.place()
+        assert world.state.jobs[1].running <= 2
+        running = [task_id for task_id in world.executing().values() if task_id != other]
+        world.end(running[ended % len(running)])
+        ended += 1
+
+
+def test_a_task_that_waits_for_its_retry_keeps_its_turn() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, *_ = limited(world, 3, 1, retries=1).task_ids
+    assert world.run(first, AttemptOutcome.FAILED) is TaskState.PENDING
+    assert world.queue() == [first]
+    world.later(60_000)
+    assert world.run(first, AttemptOutcome.FAILED) is TaskState.FAILED
+    assert world.queue() == [second]
+
+
+def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    first, second, third, fourth = limited(world, 4, 1).task_ids
+    world.cancel(second)
+    assert world.queue() == [first]
+    world.cancel(first)
+    assert world.queue() == [third]
+    world.cancel_job(1)
+    assert world.task(fourth).state is TaskState.CANCELLED
+    assert world.queue() == []
+
+
+def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    before = world.submit()
+    array = ArraySpec(0, 2, max_running=1)
+    job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(before),)))
+    first, second, _ = job.task_ids
+    assert world.queue() == [before]
+    world.run(before)
+    assert world.queue() == [first]
+    world.run(first)
+    assert world.queue() == [second]
+
+
+def test_the_explanation_says_why_a_task_waits_for_its_turn() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    *_, last = limited(world, 3, 2).task_ids
+    found = explain(world.state, world.task(last), world.now_ms)
+    assert found.summary == f"t{last} waits for its turn: j1 runs at most 2 tasks at once"
+
+
+def test_new_tasks_are_placed_up_to_the_limit() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    command = submission("job", TaskSpec("noop"), ArraySpec(0, 3, max_running=2))
+    placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
+    assert [one.offset for one in placed] == [0, 1]
+    world.apply(command, *placed)
+    assert len(world.executing()) == 2
+
+
+def test_a_task_cannot_be_placed_before_its_turn() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    *_, last = limited(world, 3, 2).task_ids
+    assert world.refused(Occupy(last, "n1", world.state.nodes["n1"].incarnation, 0)) == "rejected"
+
+
+def test_the_failed_tasks_of_a_job_become_a_new_job() -> None:
+    world = SchedulerWorld(["n1"])
+    array = ArraySpec(3, 7, max_failures=5, max_running=3)
+    job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
+    outcomes = [AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.SUCCEEDED]
+    for task_id, outcome in zip(job.task_ids, outcomes, strict=False):
+        world.run(task_id, outcome)
+    early = world.refused(job_resubmission("early", 1))
+    assert early == "rejected", "it has tasks that have not ended"
+    world.cancel(job.task_ids[3])
+    world.run(job.task_ids[4])
+    again = world.accept(job_resubmission("again", 1, failed_only=True))
+    assert [world.task(task_id).array_index for task_id in again.task_ids] == [4, 6]
+    new = world.state.jobs[2]
+    assert (new.kind, new.total, new.max_failures, new.max_running) == ("render-tile", 2, 5, 3)
+    assert world.accept(job_resubmission("again", 1, failed_only=True)).duplicate
+    assert len(world.accept(job_resubmission("all", 1)).task_ids) == 5
+
+
+def test_a_job_without_failures_or_records_is_not_retried() -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.submit_array(1)
+    world.run(job.first_task_id)
+    assert world.refused(job_resubmission("a", 1, failed_only=True)) == "rejected"
+    assert world.refused(job_resubmission("b", 9)) == "job_not_found"

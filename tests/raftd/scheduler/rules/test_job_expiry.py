@@ -1,0 +1,185 @@
+"""The age limit counts from the end of a job, including its retries and the jobs that reuse its tasks."""
+
+import pytest
+
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.state.commands import GraphTask, Purge, UseFormat
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    BlobRef,
+    Dependency,
+    ReusedTask,
+    Settings,
+    TaskSpec,
+)
+from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
+
+KEPT_MS = Settings().tasks_kept_ms
+NOOP = TaskSpec("noop")
+
+
+@pytest.fixture
+def world() -> SchedulerWorld:
+    return SchedulerWorld(["n1"])
+
+
+def tasks_after(world: SchedulerWorld, delay_ms: int) -> list[int]:
+    """Advance the clock, apply one entry, and return the tasks that still have records."""
+    world.later(delay_ms)
+    world.apply()
+    return [task.id for task in world.state.tasks.values()]
+
+
+def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
+    assert tasks_after(world, KEPT_MS) == task_ids
+    assert tasks_after(world, 1) == []
+    assert not len(world.state.jobs)
+
+
+def resume(world: SchedulerWorld, reused_id: int) -> None:
+    """Submit a job with one new task and one reused task."""
+    world.accept(
+        submission(world.new_request_id(), NOOP, ArraySpec(1, 1, reused=(ReusedTask(reused_id, 0),)))
+    )
+
+
+@pytest.mark.parametrize("shape", ["array", "large array", "graph"])
+def test_a_long_job_keeps_its_first_results(shape: str) -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=1 if shape == "large array" else 2))
+    if shape == "graph":
+        world.accept(graph("graph", GraphTask(NOOP), GraphTask(NOOP)))
+    else:
+        world.submit_array(2)
+    world.occupy(1)
+    world.end(1, result=BlobRef("a" * 64, 1), holders=("n1", "n2", "n3"))
+    assert tasks_after(world, 3 * KEPT_MS) == [1, 2]
+    assert world.state.indexes.blob_refcounts
+    world.run(2)
+    assert_expire_together(world, [1, 2])
+    assert not world.state.indexes.blob_refcounts
+
+
+def test_a_long_job_does_not_delay_the_expiry_of_other_tasks(world: SchedulerWorld) -> None:
+    job = world.submit_array(40)
+    for task_id in (*job.task_ids[:-1], world.submit(), *world.submit_array(2).task_ids):
+        world.cancel(task_id)
+    assert tasks_after(world, KEPT_MS + 1) == list(job.task_ids)
+
+
+@pytest.mark.parametrize("as_job", [False, True])
+def test_a_late_retry_keeps_the_job_and_releases_the_next_stage(world: SchedulerWorld, as_job: bool) -> None:
+    world.submit_array(2)
+    world.submit_after(Dependency(1, True))
+    world.run(1)
+    world.run(2, AttemptOutcome.FAILED)
+    world.later(KEPT_MS - 1)
+    world.accept(job_resubmission("retry", 1, failed_only=True) if as_job else resubmission("retry", 2))
+    tasks_after(world, 2 * KEPT_MS)
+    world.run(4)
+    assert world.queue() == [5]
+    world.run(5)
+    assert_expire_together(world, [1, 2, 4, 5])
+
+
+@pytest.mark.parametrize("max_array", [1, 2])
+@pytest.mark.parametrize("as_job", [False, True])
+def test_an_early_retry_lives_as_long_as_the_job_it_counts_in(max_array: int, as_job: bool) -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=max_array))
+    world.submit_array(2)
+    world.run(1, AttemptOutcome.FAILED)
+    world.accept(job_resubmission("retry", 1, failed_only=True) if as_job else resubmission("retry", 1))
+    world.run(3)
+    assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3]
+    world.run(2)
+    assert_expire_together(world, [1, 2, 3])
+
+
+@pytest.mark.parametrize("in_job", [False, True])
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_task_reused_before_the_upgrade_lives_as_long_as_the_new_job(in_job: bool, restart: bool) -> None:
+    world = SchedulerWorld(["n1"], format=6)
+    world.run(world.submit_array(1).first_task_id if in_job else world.submit())
+    resume(world, 1)
+    if restart:
+        world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    world.do(UseFormat(7))
+    assert tasks_after(world, 2 * KEPT_MS) == [1, 2]
+    world.run(2)
+    assert_expire_together(world, [1, 2])
+
+
+def test_purging_a_job_releases_the_tasks_it_reused(world: SchedulerWorld) -> None:
+    world.run(world.submit())
+    resume(world, 1)
+    assert tasks_after(world, 2 * KEPT_MS) == [1, 2]
+    world.run(2)
+    world.do(Purge(job_ids=(1,)))
+    assert tasks_after(world, 0) == []
+
+
+def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=3))
+    world.submit_array(4)
+    world.submit_array(2)
+    for task_id in (1, 2, 3, 5, 6):
+        world.later(1)
+        world.run(task_id)
+    assert tasks_after(world, 0) == [3, 4, 5, 6]
+
+
+def test_format_6_counts_from_the_end_of_each_task() -> None:
+    world = SchedulerWorld(["n1"], format=6)
+    world.submit_array(2)
+    world.run(1)
+    assert tasks_after(world, KEPT_MS + 1) == [2]
+
+
+def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: SchedulerWorld) -> None:
+    world.submit_array(2)
+    world.cancel_job(1)
+    world.state.delete_task(world.task(1))
+    assert tasks_after(world, KEPT_MS + 1) == []
+    assert not len(world.state.jobs)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
+    world.submit_array(2)
+    world.accept(submission("stage 2", NOOP, ArraySpec(0, 0), after=(Dependency(1, False),)))
+    world.submit_after(Dependency(2, True))
+    world.run(1, AttemptOutcome.FAILED)
+    if restart:
+        world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3, 4]
+    world.run(2)
+    world.accept(resubmission("retry", 1))
+    for task_id in (5, 6, 7):
+        assert world.queue() == [task_id]
+        world.run(task_id)
+
+
+def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) -> None:
+    world.submit_array(2)
+    world.submit_after(Dependency(1, True))
+    world.submit_after(Dependency(3, False))
+    world.run(1, AttemptOutcome.FAILED)
+    world.run(2, AttemptOutcome.FAILED)
+    world.accept(resubmission("retry", 1))  # not enough to requeue them
+    tasks_after(world, 2 * KEPT_MS)
+    world.run(5)
+    assert_expire_together(world, [1, 2, 3, 4, 5])
+
+
+def test_a_stopped_large_array_lives_as_long_as_its_retry() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=1))
+    world.submit_array(6)
+    world.run(1)
+    world.cancel_job(1)
+    *others, last = world.accept(job_resubmission("retry", 1, failed_only=True)).task_ids
+    for task_id in others:
+        world.run(task_id)
+    assert 1 in tasks_after(world, 2 * KEPT_MS)
+    world.run(last)
+    assert 1 in tasks_after(world, KEPT_MS)
+    assert tasks_after(world, 1) == []

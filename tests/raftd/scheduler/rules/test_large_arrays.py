@@ -1,0 +1,168 @@
+"""Arrays of which only the first tasks have records: the others get theirs when some have ended."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.reads.queries import TaskCounts, count_tasks
+from raftd.scheduler.state.commands import Expire, SetPriority
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    Condition,
+    Dependency,
+    Settings,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.placeholders import task_args
+from raftd.scheduler.state.replies import Affected, Rejection
+from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
+
+SMALL = Settings(max_array=3, max_queue=50)
+
+
+def world_with(
+    array: ArraySpec, after: tuple[Dependency, ...] = (), *, settings: Settings = SMALL, before: int = 0
+) -> SchedulerWorld:
+    world = SchedulerWorld(["n1"], settings=settings)
+    for _ in range(before):
+        world.submit()
+    world.accept(submission("r", TaskSpec("noop", ("{}",)), array, after))
+    return world
+
+
+def job_of(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, int]:
+    job = world.state.jobs[job_id]
+    return job.pending, job.running, job.succeeded, job.failed, job.cancelled
+
+
+def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
+    world = world_with(ArraySpec.each(list("abcdefg")))
+    other = world.submit()
+    assert other == 8  # the ids of all tasks of the array are reserved
+    assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
+    assert job_of(world) == (7, 0, 0, 0, 0)
+    for task_id in range(1, 8):
+        assert task_args(world.task(task_id)) == ("abcdefg"[task_id - 1],)
+        world.run(task_id)
+        assert [task.id for task in world.state.tasks.values()] == [*range(1, min(task_id + 4, 8)), 8]
+    assert job_of(world) == (0, 0, 7, 0, 0)
+    assert world.state.jobs[1].finished_at_ms
+
+
+def test_a_snapshot_contains_the_tasks_without_records() -> None:
+    world = world_with(ArraySpec.each(list("abcde")))
+    world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    world.run(1)
+    assert task_args(world.task(4)) == ("d",)
+
+
+def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
+    world = world_with(ArraySpec(0, 9))
+    reply = world.cancel_job(1)
+    assert reply == Affected(10, None)
+    assert job_of(world) == (0, 0, 0, 0, 10)
+    assert len(world.state.tasks) == 3
+    assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
+
+
+def test_a_retry_of_a_large_array_includes_tasks_without_records() -> None:
+    world = world_with(ArraySpec.each(list("abcdef")))
+    world.run(1)
+    world.cancel_job(1)
+    again = world.accept(job_resubmission("again", 1, failed_only=True))
+    assert again.count == 5
+    for task_id, letter in zip(again.task_ids, "bcdef", strict=True):
+        assert task_args(world.task(task_id)) == (letter,)
+        world.run(task_id)
+
+
+@pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
+def test_a_retry_does_not_leave_out_tasks_whose_records_were_deleted(max_array: int) -> None:
+    settings = replace(SMALL, max_array=max_array, tasks_kept=4)
+    world = world_with(ArraySpec.each(list("abcdef")), settings=settings)
+    for task_id in range(1, 7):
+        world.run(task_id, AttemptOutcome.FAILED if task_id < 4 else AttemptOutcome.SUCCEEDED)
+    assert [task.id for task in world.state.tasks.values()] == [3, 4, 5, 6]
+    reply = world.do(job_resubmission("failed", 1, failed_only=True))
+    assert isinstance(reply, Rejection)
+    assert reply.message == "the records of 2 tasks that j1 would run again were deleted"
+    if max_array == 10:
+        assert world.refused(job_resubmission("all", 1)) == "rejected"
+        return
+    assert reply.try_ == "run all of its tasks again: raftctl retry j1"
+    again = world.accept(job_resubmission("all", 1))
+    assert task_args(world.task(again.first_task_id)) == ("a",)
+    assert again.count == 6
+
+
+def test_a_large_array_stops_at_its_limit_of_failures() -> None:
+    world = world_with(ArraySpec(0, 9, max_failures=2))
+    for task_id in (1, 2):
+        world.run(task_id, AttemptOutcome.FAILED)
+    assert job_of(world) == (0, 0, 0, 2, 8)
+
+
+def test_a_large_array_keeps_its_limit_of_running_tasks() -> None:
+    world = world_with(ArraySpec(0, 9, max_running=2))
+    for task_id in range(1, 11):
+        assert len(world.queue()) == min(2, 11 - task_id)
+        world.run(task_id)
+
+
+def test_a_large_array_waits_for_its_dependencies() -> None:
+    world = world_with(ArraySpec(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), before=2)
+    world.cancel(3)  # the task that takes its place has the same dependencies
+    assert {world.task(task_id).after for task_id in (4, 5, 6)} == {world.task(4).after}
+    assert world.queue() == [1, 2]
+    world.run(1)
+    world.run(2)
+    assert world.queue() == [4, 5, 6]
+
+
+def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
+    world = SchedulerWorld(["n1"], settings=SMALL)
+    first = world.submit()
+    spec = TaskSpec("noop", queue_timeout_ms=1_000)
+    array = world.accept(submission("r", spec, ArraySpec(0, 9), (Dependency(first),)))
+    world.later(5_000)
+    world.run(first)
+    world.later(600)
+    world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    world.run(array.task_ids[0])
+    created_later = array.task_ids[3]
+    assert world.refused(Expire(created_later)) == "rejected"
+    world.later(400)
+    world.do(Expire(created_later))
+    assert world.task(created_later).state is TaskState.FAILED
+
+
+def test_a_failed_dependency_cancels_the_whole_array() -> None:
+    world = world_with(ArraySpec(0, 9), (Dependency(1),), before=1)
+    world.cancel(1)
+    assert job_of(world) == (0, 0, 0, 0, 10)
+    world.accept(submission("late", TaskSpec("noop"), ArraySpec(0, 9), (Dependency(1),)))
+    assert job_of(world, 2) == (0, 0, 0, 0, 10)
+
+
+def test_a_new_priority_counts_for_tasks_without_records() -> None:
+    world = world_with(ArraySpec(0, 9))
+    assert world.do(SetPriority(7, job_id=1)) == Affected(10, None)
+    world.run(1)
+    assert world.task(4).spec.priority == 7
+
+
+def test_all_tasks_of_an_array_count_in_the_queue() -> None:
+    world = world_with(ArraySpec(0, 44))
+    assert world.refused(submission("more", TaskSpec("noop"), ArraySpec(0, 5))) == "queue_full"
+    world.accept(submission("fits", TaskSpec("noop"), ArraySpec(0, 4)))
+
+
+def test_the_record_of_a_large_array_is_deleted_with_its_last_task() -> None:
+    world = world_with(ArraySpec(0, 9), settings=replace(SMALL, tasks_kept=0))
+    world.cancel_job(1)
+    world.submit()
+    assert not world.state.arrays
+    assert 1 not in world.state.jobs
+    assert world.state.tasks.get(1) is None or world.task(1).state is TaskState.CANCELLED

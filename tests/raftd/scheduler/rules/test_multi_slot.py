@@ -1,0 +1,74 @@
+"""Tests of tasks that occupy several slots of a node."""
+
+import pytest
+
+from raftd.scheduler.reads import queries
+from raftd.scheduler.state.commands import Occupy
+from raftd.scheduler.state.model import StopReason, TaskState
+from raftd.scheduler.state.replies import SlotFreed
+from tests.raftd.scheduler.world import SchedulerWorld
+
+
+def test_one_attempt_can_occupy_several_slots() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    task_id = world.submit(slots=3)
+    world.occupy(task_id, "n1", 0, 2, 3)
+    assert world.executing() == {("n1", slot): task_id for slot in (0, 2, 3)}
+    assert world.free() == {"n1": 1}
+    (wanted,) = queries.node_assignments(world.state, "n1")
+    assert (wanted.slot, wanted.extra_slots) == (0, (2, 3))
+    assert world.attempt(task_id).slots == (0, 2, 3)
+
+
+def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
+    world = SchedulerWorld(["n1"], slots=3)
+    task_id = world.submit(slots=2)
+    world.occupy(task_id, "n1", 1, 2)
+    world.end(task_id)
+    assert world.free() == {"n1": 3}
+    assert world.attempt(task_id).slots == (1, 2)
+    assert len(world.caused(SlotFreed)) == 1
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_the_loss_of_a_node_ends_an_attempt_on_several_slots_once(restarted: bool) -> None:
+    world = SchedulerWorld(["n1"], slots=3)
+    task_id = world.submit(slots=3)
+    world.occupy(task_id, "n1", 0, 1, 2)
+    if restarted:
+        world.register("n1", 2, slots=3)
+    else:
+        world.lose("n1")
+    assert world.task(task_id).state is TaskState.PENDING
+    assert world.task(task_id).crashes == 1
+    assert world.executing() == {}
+
+
+def test_a_stopping_attempt_keeps_all_its_slots() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    task_id = world.submit(slots=2)
+    world.occupy(task_id, "n1", 0, 1)
+    world.stop(task_id, StopReason.CANCELLED)
+    assert world.free() == {}
+
+
+@pytest.mark.parametrize(
+    "slots",
+    [(0,), (0, 1, 2), (1, 0), (0, 0), (0, 4), (0, 3), (-1, 0)],
+    ids=["too few", "too many", "descending", "one twice", "none such", "occupied", "negative"],
+)
+def test_slots_that_do_not_fit_are_refused(slots: tuple[int, ...]) -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    world.occupy(world.submit(), "n1", 3)
+    task_id = world.submit(slots=2)
+    assert world.refused(Occupy(task_id, "n1", 1, slots[0], slots[1:])) == "rejected"
+
+
+def test_a_task_is_refused_on_a_node_without_a_required_label() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit(require=(("gpu", "a100"),))
+    assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    world.set_labels("n1", ("gpu", "h100"))
+    assert world.refused(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    world.set_labels("n1", ("gpu", "a100"))
+    world.occupy(task_id)

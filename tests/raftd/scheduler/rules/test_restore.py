@@ -1,0 +1,133 @@
+"""The first state of a cluster that is made from a backup."""
+
+from __future__ import annotations
+
+from raftd.base.formats import FORMAT
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.rules.blob_records import is_missing_from_backup
+from raftd.scheduler.rules.restore import SKIPPED_IDS
+from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    BlobRef,
+    Eligibility,
+    Health,
+    StopReason,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replies import Rejection
+from tests.raftd.codec.formats import previous_format
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
+
+
+def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:
+    """Turn the state of the world into that of a new cluster, through a snapshot as in a backup."""
+    state = decode_snapshot(encode_snapshot(world.state.freeze()))
+    world.machine.state = state
+    world.machine.apply_restore(state.applied_index + 1, NEW, stored_blobs)
+    return world
+
+
+def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
+    world = SchedulerWorld(["n1", "n6"])
+    running, reserved, pending = world.submit(), world.submit(), world.submit()
+    for _ in range(world.state.settings.crash_limit - 1):
+        world.occupy(running)
+        world.end(running, AttemptOutcome.CRASHED)
+    world.occupy(running)
+    world.reserve(reserved)
+    restore(world)
+    assert world.queue() == [running, reserved, pending]
+    assert world.task(running).crashes == world.state.settings.crash_limit - 1
+    assert not world.state.nodes
+    world.register("n1")
+    world.set_eligibility("n1", Eligibility.READY)
+    world.run(running)
+    assert world.task(running).state is TaskState.SUCCEEDED
+
+
+def test_a_task_that_was_being_cancelled_does_not_start_again() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.cancel(task_id)
+    assert world.attempt(task_id).stopping is StopReason.CANCELLED
+    restore(world)
+    assert world.task(task_id).state is TaskState.CANCELLED
+
+
+def test_an_old_attempt_can_never_end_a_task_of_the_new_cluster() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    old = world.occupy(task_id).token
+    restore(world)
+    world.register("n1")
+    world.set_eligibility("n1", Eligibility.READY)
+    new = world.occupy(task_id).token
+    assert new > old
+    assert new.epoch == NEW.epoch
+
+
+def test_the_new_cluster_has_its_own_members_ids_and_no_invitations() -> None:
+    world = SchedulerWorld(["n1"])
+    last = world.submit()
+    world.do(Invite("anna", "operator", b"digest"))
+    assert world.state.invitations
+    state = restore(world).state
+    assert [(one.name, one.store_id) for one in state.members] == [("n1", 1), ("n2", 2)]
+    assert state.cluster_id == NEW.cluster_id
+    assert not state.invitations
+    assert world.submit() == last + 1 + SKIPPED_IDS
+
+
+def test_nodes_begin_cordoned_until_an_operator_starts_the_work() -> None:
+    world = restore(SchedulerWorld(["n1"]))
+    world.register("n1")
+    world.register("n6")
+    assert [node.eligibility for node in world.state.nodes.values()] == [Eligibility.CORDONED] * 2
+    assert all(node.health is Health.UP for node in world.state.nodes.values())
+    world.do(SetSettings((("cordon_new_nodes", 0),)))
+    world.register("n7")
+    assert world.state.nodes["n7"].eligibility is Eligibility.READY
+
+
+def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
+    world = SchedulerWorld(["n1"])
+    kept, lost = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
+    for ref in (kept, lost):
+        world.do(RecordBlob(ref, ("n1", "n5")))
+        world.do(NameBlob(ref.digest[:2], ref.digest))
+    restore(world, (kept.digest,))
+    record = world.state.blob(kept.digest)
+    assert record is not None
+    assert record.holders == ("n1", "n2")
+    assert [is_missing_from_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
+    # A client sends this command to ask whether it must send the bytes again.
+    assert world.refused(RecordBlob(lost, ())) == "blob_not_found"
+    world.do(RecordBlob(lost, ("n1",)))
+    assert not is_missing_from_backup(world.state, lost.digest)
+
+
+@previous_format()
+def test_a_restored_cluster_uses_the_newest_format() -> None:
+    world = SchedulerWorld(["n1"])
+    world.state.format = FORMAT - 1
+    assert restore(world).state.format == FORMAT, "an older version would make another state of the backup"
+
+
+def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    ref = BlobRef("bb" * 32, 5)
+    world.do(RecordBlob(ref, ("n1",)))
+    world.occupy(task_id)
+    world.end(task_id, output_files=(("model.bin", ref),))
+    later = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))
+    restore(world)
+    reply = world.do(later)
+    assert isinstance(reply, Rejection)
+    assert f"raftctl task retry t{task_id}" in reply.message

@@ -1,0 +1,163 @@
+"""Tests of the limits for ended tasks and request ids."""
+
+from typing import Any
+
+from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Settings, TaskSpec
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+
+def kept(world: SchedulerWorld) -> list[int]:
+    return [task.id for task in world.state.tasks.values()]
+
+
+def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=2))
+    tasks = [world.submit() for _ in range(4)]
+    for task_id in (tasks[1], tasks[0], tasks[2]):
+        world.later(1)
+        world.run(task_id)
+    assert kept(world) == [tasks[0], tasks[2], tasks[3]]
+
+
+def test_old_ended_tasks_are_deleted() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    old, running, pending = world.submit(), world.submit(), world.submit()
+    world.run(old)
+    world.occupy(running)
+    world.later(1_000)
+    world.apply()
+    assert kept(world) == [old, running, pending]
+    world.later(1)
+    world.apply()
+    assert kept(world) == [running, pending]
+
+
+def test_an_entry_deletes_only_a_few_records() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    job = world.accept(submission("job", TaskSpec("noop"), ArraySpec(0, 499)))
+    world.do(Cancel(job_id=job.job_id))
+    world.later(10_000)
+    before = len(world.state.tasks)
+    rounds = 0
+    while len(world.state.tasks):
+        world.apply()
+        assert before - len(world.state.tasks) <= 16
+        before = len(world.state.tasks)
+        rounds += 1
+    assert rounds > 20
+
+
+def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    for _ in range(10):
+        job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 99)))
+        world.do(Cancel(job_id=job.job_id))
+    for _ in range(70):
+        world.apply()
+    assert len(world.state.tasks) == 0
+
+
+def test_a_job_is_deleted_with_its_last_task() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
+    job = world.submit_array(3)
+    assert job.job_id is not None
+    for task_id in job.task_ids:
+        world.later(1)
+        world.run(task_id)
+    record = world.state.jobs[job.job_id]
+    assert (record.succeeded, record.forgotten, record.total) == (3, 2, 3)
+    world.run(world.submit())
+    assert world.state.jobs.get(job.job_id) is None
+
+
+def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
+    settings = Settings(tasks_kept_ms=1_000, request_retention_ms=5_000)
+    world = SchedulerWorld(["n1"], settings=settings)
+    world.run(world.submit(request_id="a"))
+    world.later(1_001)
+    world.apply()
+    assert kept(world) == []
+    assert world.state.requests.get("a") is not None, "the id is kept longer than its task"
+    world.later(4_000)
+    world.apply()
+    assert world.state.requests.get("a") is None
+
+
+def cancelled(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
+    """Submit an array, cancel it, and return the ids of its tasks."""
+    world.later(1)
+    spec = TaskSpec("noop", owner=owner, **fields)
+    job = world.accept(submission(world.new_request_id(), spec, ArraySpec(0, count - 1)))
+    world.do(Cancel(job_id=job.job_id))
+    return list(job.task_ids)
+
+
+def test_only_your_own_tasks_push_out_yours() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=5))
+    of_anna = cancelled(world, "anna", 3)
+    of_sam = [cancelled(world, "sam", 5) for _ in range(3)]
+    assert kept(world) == of_anna + of_sam[-1]
+
+
+def test_above_the_limit_in_bytes_the_owner_with_the_most_loses_the_oldest_tasks() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    of_anna = cancelled(world, "anna", args=("x" * 30_000,))
+    of_sam = [cancelled(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
+    assert kept(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
+
+
+def test_a_tie_in_bytes_goes_by_name() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    of_ben = cancelled(world, "ben", args=("x" * 60_000,))
+    cancelled(world, "ada", args=("x" * 60_000,))
+    assert kept(world) == of_ben
+
+
+def test_results_count_towards_the_limit_in_bytes() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=10_000))
+    tasks = world.submit_array(5).task_ids
+    for task_id in tasks:
+        world.occupy(task_id)
+        world.end(task_id, result=bytes(4_000))
+    assert kept(world) == list(tasks[-2:])
+
+
+def test_one_large_task_makes_room_for_itself_at_once() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
+    cancelled(world, "sam", 500)
+    large = cancelled(world, "sam", args=("x" * 60_000,))
+    assert world.state.indexes.finished_sizes.size_bytes <= 70_000
+    assert kept(world)[-1:] == large
+
+
+def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_array=1, max_queue_memory_bytes=100_000))
+    array = ArraySpec.each([f"{number:0100}" for number in range(600)])
+    for job_id in (1, 2):
+        world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
+        world.cancel_job(job_id)
+    assert list(world.state.arrays) == [2]
+
+
+def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    job = world.submit_array(2)
+    world.submit_after(Dependency(job.job_id or 0, True))
+    first, last = job.task_ids
+    world.occupy(first)
+    world.end(first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)]))
+    assert first not in kept(world)
+    assert world.state.indexes.inputs.memory_bytes > 20_000
+    world.occupy(last)
+    world.end(last)
+    assert world.state.indexes.inputs.memory_bytes + world.state.indexes.finished_sizes.size_bytes < 1_000
+
+
+def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
+    args = ("ab",) * 1_000
+    first = world.submit(args=args)
+    assert world.refused(submission("second", TaskSpec("noop", args=args))) == "queue_full"
+    world.cancel(first)
+    assert cancelled(world, "", args=args) == kept(world)

@@ -1,0 +1,62 @@
+"""Tests of replicated settings and their limits."""
+
+import pytest
+from msgspec.structs import fields
+
+from raftd.scheduler.rules.settings import SETTING_RANGES
+from raftd.scheduler.state.commands import SetSettings
+from raftd.scheduler.state.model import Placement, Settings, TaskSpec
+from raftd.scheduler.state.replies import Rejection, SettingsUpdated
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+
+def test_every_default_is_within_the_limits_of_its_setting() -> None:
+    defaults = Settings()
+    assert list(SETTING_RANGES) == [field.name for field in fields(Settings)]
+    for name, limits in SETTING_RANGES.items():
+        assert limits.minimum <= getattr(defaults, name) <= limits.maximum, name
+
+
+def test_settings_change_together() -> None:
+    world = SchedulerWorld()
+    assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
+    settings = world.state.settings
+    assert (settings.max_queue, settings.placement) == (3, Placement.BINPACK)
+    assert isinstance(settings.placement, Placement)
+
+
+def test_one_invalid_change_refuses_all_changes() -> None:
+    world = SchedulerWorld()
+    for bad in (("no_such_setting", 1), ("max_queue", 0), ("max_queue", 5), ("placement", 3)):
+        assert world.refused(SetSettings((("max_queue", 9), bad))) == "invalid_request"
+
+
+@pytest.mark.parametrize("name", list(SETTING_RANGES))
+def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
+    world = SchedulerWorld()
+    limits = SETTING_RANGES[name]
+    for value in (limits.minimum - 1, limits.maximum + 1, 2**64 - 1):
+        reply = world.do(SetSettings(((name, value),)))
+        assert isinstance(reply, Rejection)
+        assert f"{limits.minimum} to {limits.maximum}" in reply.message
+    assert world.state.settings == Settings()
+
+
+def test_lease_ms_can_only_be_raised() -> None:
+    world = SchedulerWorld()
+    assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsUpdated()
+    assert world.refused(SetSettings((("lease_ms", 6_000),))) == "rejected"
+
+
+def test_request_retention_ms_can_only_be_lowered() -> None:
+    world = SchedulerWorld()
+    assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsUpdated()
+    assert world.refused(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
+
+
+def test_a_lower_queue_limit_keeps_accepted_tasks() -> None:
+    world = SchedulerWorld(["n1"])
+    tasks = [world.submit() for _ in range(3)]
+    world.do(SetSettings((("max_queue", 2),)))
+    assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
+    assert world.queue() == tasks

@@ -1,0 +1,318 @@
+"""Tests of submissions: repeated requests, limits and refusals."""
+
+import pickle
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest
+from raftd.scheduler.state.commands import GraphTask, Purge, Submit
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import ArraySpec, Backoff, Settings, TaskSpec, TaskState, encode
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
+from tests.raftd.scheduler import invariants
+from tests.raftd.scheduler.invariants import request_records
+from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission
+
+
+def test_a_submission_creates_one_pending_task() -> None:
+    world = SchedulerWorld(["n1"])
+    reply = world.accept(submission("a", TaskSpec("noop", args=("x",), priority=3)))
+    assert reply == Accepted(first_task_id=1, count=1)
+    task = world.task(1)
+    assert (task.state, task.request_id, task.submitted_at_ms) == (TaskState.PENDING, "a", START_MS)
+    assert [change.change for change in world.caused(TaskChanged)] == [TaskChange.SUBMITTED]
+    assert world.caused(TaskChanged)[0].task == task
+
+
+def test_a_request_that_is_repeated_twenty_times_creates_one_task() -> None:
+    world = SchedulerWorld(["n1"])
+    submit = submission("same", TaskSpec("noop"))
+    first = world.accept(submit)
+    again = [world.accept(submit) for _ in range(19)]
+    assert again == [Accepted(first.first_task_id, 1, None, duplicate=True)] * 19
+    assert world.queue() == [first.first_task_id]
+    assert not world.effects
+
+
+def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
+    world = SchedulerWorld(["n1"])
+    submit = submission("same", TaskSpec("noop"))
+    first, second = world.apply(submit, submit).replies
+    assert first == Accepted(1, 1)
+    assert second == Accepted(1, 1, duplicate=True)
+
+
+def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    submit = submission("same", TaskSpec("noop"))
+    task_id = world.accept(submit).first_task_id
+    world.occupy(task_id)
+    world.end(task_id)
+    assert world.state.tasks.get(task_id) is None
+    assert world.accept(submit) == Accepted(task_id, 1, duplicate=True)
+
+
+def test_another_request_with_the_same_id_is_refused() -> None:
+    world = SchedulerWorld(["n1"])
+    world.accept(submission("same", TaskSpec("noop")))
+    assert world.refused(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
+    assert world.refused(submission("same", TaskSpec("noop"), ArraySpec(0, 0))) == "request_id_conflict"
+
+
+def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
+    submit = submission(f"{START_MS:012x}-k3", TaskSpec("noop"))
+    assert submit.created_ms == START_MS
+    world.accept(submit)
+    world.later(1_000)
+    assert world.accept(submit).duplicate
+    world.later(1)
+    world.apply()
+    # The record of the request may have been deleted. In that case the request must be refused, not accepted as new.
+    reply = world.do(submit)
+    assert isinstance(reply, Rejection) or reply == Accepted(1, 1, duplicate=True)
+    world.later(10_000)
+    world.apply()
+    assert not len(world.state.requests)
+    assert world.refused(submit) == "request_expired"
+
+
+@pytest.mark.parametrize("transit_ms", [0, 1, 250, 499, 500])
+def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None:
+    settings = Settings(request_retention_ms=1_000)
+    world = SchedulerWorld(["n1"], settings=settings)
+    submit = submission("a", TaskSpec("noop"))
+    world.accept(replace(submit, created_ms=created_ms(0, world.now_ms, settings)))
+    for elapsed_ms in range(0, 3_000, 50):
+        # The client states the age of the request id when it sends the request, which arrives ``transit_ms`` later.
+        age_ms = max(0, elapsed_ms - transit_ms)
+        again = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
+        reply = world.do(again)
+        assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Rejection), elapsed_ms
+        world.later(50)
+        world.apply()
+
+
+def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    submit = submission("nightly", TaskSpec("noop"))
+    world.accept(submit)
+    world.later(20_000)
+    world.apply()
+    assert world.accept(submit) == Accepted(1, 1, duplicate=True)
+    world.run(1)
+    world.later(4_000)
+    world.apply()
+    assert world.refused(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
+    world.later(1_001)
+    world.apply()
+    assert world.accept(submit) == Accepted(2, 1)
+
+
+def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    submit = submission("nightly", TaskSpec("noop"), ArraySpec(0, 1))
+    world.accept(submit)
+    world.run(1)
+    world.later(5_001)
+    world.apply()
+    world.do(Purge(task_ids=(1,)))
+    assert world.state.tasks.get(1) is None
+    assert world.accept(submit).duplicate
+    world.run(2)
+    world.later(5_001)
+    world.apply()
+    assert world.state.jobs.get(1) is None
+    assert not world.accept(submit).duplicate
+
+
+def test_held_ids_are_in_snapshots() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
+    submit = submission("nightly", TaskSpec("noop"))
+    world.accept(submit)
+    world.accept(submission("another", TaskSpec("noop")))
+    world.run(2)
+    world.later(1_001)
+    world.apply()
+    world.accept(submission("young", TaskSpec("noop")))
+    again = State.thaw(world.state.freeze())
+    invariants.check(again)
+    assert request_records(again.requests) == request_records(world.state.requests)
+    assert invariants.state_hash(again) == invariants.state_hash(world.state)
+    assert again.requests.oldest == world.state.requests.get("young")
+
+
+def test_a_purge_deletes_the_held_id_of_its_task() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
+    submit = submission("nightly", TaskSpec("noop"))
+    world.accept(submit)
+    world.run(1)
+    world.later(1_001)
+    world.apply(Purge((1,)))
+    assert len(world.state.requests) == 0
+
+
+def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
+    world = SchedulerWorld(["n1"])
+    world.submit()
+    reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArraySpec(10, 13)))
+    assert reply == Accepted(first_task_id=2, count=4, job_id=1)
+    assert [world.task(task_id).array_index for task_id in reply.task_ids] == [10, 11, 12, 13]
+    job = world.state.jobs[1]
+    assert (job.total, job.pending, list(job.task_ids)) == (4, 4, [2, 3, 4, 5])
+    assert world.caused(JobChanged)[0].job == job
+    assert len(world.caused(TaskChanged)) == 4
+    # All tasks share one spec.
+    assert len({id(world.task(task_id).spec) for task_id in reply.task_ids}) == 1
+
+
+def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=5))
+    for _ in range(3):
+        world.submit()
+    submit = submission("job", TaskSpec("noop"), ArraySpec(0, 2))
+    reply = world.do(submit)
+    assert isinstance(reply, Rejection)
+    assert (reply.code, reply.retryable) == ("queue_full", True)
+    assert "5" in reply.message
+    world.run(1)
+    assert world.accept(submit).count == 3
+
+
+def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
+    kept = [world.submit(), world.submit()]
+    assert world.refused(submission("more", TaskSpec("noop"))) == "queue_full"
+    assert world.queue() == kept
+
+
+@pytest.mark.parametrize(
+    ("spec", "array", "code"),
+    [
+        (TaskSpec("never-heard-of"), None, "unknown_kind"),
+        (TaskSpec(""), None, "invalid_request"),
+        (TaskSpec("n" * 65), None, "invalid_request"),
+        (TaskSpec("noop", payload=b"x" * 11), None, "payload_too_large"),
+        (TaskSpec("noop", args=("x" * 100,)), None, "payload_too_large"),
+        (TaskSpec("noop", env=(("K", "x" * 100),)), None, "payload_too_large"),
+        (TaskSpec("noop", name="x" * 100), None, "payload_too_large"),
+        (TaskSpec("noop", require=(("zone", "x" * 100),)), None, "payload_too_large"),
+        (TaskSpec("noop", require=(("", "a"),)), None, "invalid_request"),
+        (TaskSpec("noop", require=(("", ""),)), None, "invalid_request"),
+        (TaskSpec("noop", slots=0), None, "invalid_request"),
+        (TaskSpec("noop", slots=1_025), None, "invalid_request"),
+        (TaskSpec("noop", queue_timeout_ms=2**63), None, "invalid_request"),
+        (TaskSpec("noop", delay_ms=-1), None, "invalid_request"),
+        (TaskSpec("noop", delay_ms=2**63), None, "invalid_request"),
+        (TaskSpec("noop", priority=2**31), None, "invalid_request"),
+        (TaskSpec("noop", retries=-1), None, "invalid_request"),
+        (TaskSpec("noop", retries=10**7), None, "invalid_request"),
+        (TaskSpec("noop", run_timeout_ms=-1), None, "invalid_request"),
+        (TaskSpec("noop", backoff=Backoff(2**63)), None, "invalid_request"),
+        (TaskSpec("noop"), ArraySpec(5, 4), "invalid_request"),
+        (TaskSpec("noop"), ArraySpec(-1, 4), "invalid_request"),
+        (TaskSpec("noop"), ArraySpec(0, 100), "invalid_request"),
+        (TaskSpec("noop"), ArraySpec(0, 2**63), "invalid_request"),
+        (TaskSpec("noop"), ArraySpec(0, 3, max_failures=-1), "invalid_request"),
+    ],
+)
+def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
+    spec: TaskSpec, array: ArraySpec | None, code: str
+) -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
+    assert world.refused(submission("a", spec, array)) == code
+
+
+def test_the_number_of_required_labels_is_limited() -> None:
+    world = SchedulerWorld(["n1"])
+    labels = tuple((f"label-{number:02}", "") for number in range(65))
+    assert world.refused(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
+    assert world.accept(submission("a", TaskSpec("noop", require=labels[:64], slots=1_024))).count == 1
+
+
+def test_equal_specs_of_one_entry_are_stored_once() -> None:
+    world = SchedulerWorld(["n1"])
+    # The specs are large, because a small one is stored with each task.
+    world.apply(*(submission(f"r{number}", TaskSpec("noop", args=("x" * 2000,))) for number in range(9)))
+    specs = [world.task(task_id).spec for task_id in range(1, 10)]
+    assert all(spec is specs[0] for spec in specs)
+
+
+def test_empty_and_long_request_ids_are_refused() -> None:
+    world = SchedulerWorld(["n1"])
+    for request_id in ("", "x" * 129):
+        assert world.refused(submission(request_id, TaskSpec("noop"))) == "invalid_request"
+
+
+def test_a_refused_request_is_not_remembered() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
+    world.submit()
+    submit = submission("later", TaskSpec("noop"))
+    assert world.refused(submit) == "queue_full"
+    world.run(1)
+    assert not world.accept(submit).duplicate
+
+
+def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
+    world = SchedulerWorld(["n1"])
+    replies = world.apply(
+        submission("a", TaskSpec("noop")), submission("b", TaskSpec("bad")), submission("c", TaskSpec("noop"))
+    ).replies
+    assert [type(reply) for reply in replies] == [Accepted, Rejection, Accepted]
+    assert world.queue() == [1, 2]
+
+
+def test_a_kind_stays_known_when_the_nodes_that_offered_it_are_lost() -> None:
+    world = SchedulerWorld(["n1"])
+    world.lose("n1")
+    assert world.submit("render-tile") == 1
+
+
+def test_similar_requests_have_different_digests() -> None:
+    specs = [
+        TaskSpec("noop", args=("ab", "c")),
+        TaskSpec("noop", args=("a", "bc")),
+        TaskSpec("noop", args=("abc",)),
+        TaskSpec("noop", env=(("ab", "c"),)),
+        TaskSpec("noop", name="abc"),
+        TaskSpec("noop", payload=b"abc"),
+        TaskSpec("noop", priority=1),
+        TaskSpec("noop", retries=1),
+        TaskSpec("noop", require=(("ab", "c"),)),
+        TaskSpec("noop", queue_timeout_ms=1),
+        TaskSpec("noop", delay_ms=1),
+        TaskSpec("noop", slots=2),
+    ]
+    arrays = [None, ArraySpec(0, 1), ArraySpec(0, 1, 1)]
+    digests = {request_digest(spec, array) for spec in specs for array in arrays}
+    assert len(digests) == len(specs) * len(arrays)
+
+
+def test_a_request_can_be_repeated_after_the_environment_of_its_client_has_changed() -> None:
+    """The client then sends another file, or a blob with another key."""
+
+    def spec(value: str) -> TaskSpec:
+        files = (("a", "0" * 64), (SURROUNDINGS, value * 64))
+        return TaskSpec("shell", env=(("A", ""), (SURROUNDINGS_VARIABLE, value)), files=files)
+
+    first, second = spec("1"), spec("2")
+    assert request_digest(first) == request_digest(second)
+    assert request_digest(first) != request_digest(TaskSpec("shell"))
+    assert graph_digest("", (GraphTask(first),), 0) == graph_digest("", (GraphTask(second),), 0)
+
+
+def test_a_digest_of_any_form_is_accepted() -> None:
+    world = SchedulerWorld(["n1"])
+    odd = Submit("a", b"", 0, TaskSpec("noop"))
+    assert world.do(odd) == Accepted(1, 1)
+    assert world.do(odd) == Accepted(1, 1, duplicate=True)
+
+
+def test_equal_specs_have_equal_encodings() -> None:
+    """Nodes compare the bytes of their snapshots, which contain only one of several equal specs."""
+    plain = TaskSpec("noop")
+    for name in plain.__struct_fields__:
+        equal = replace(plain, **{name: pickle.loads(pickle.dumps(getattr(plain, name)))})
+        assert encode(equal) == encode(plain), name

@@ -1,0 +1,130 @@
+"""Workers that come and go: their end in good order, temporary ones, and time limits."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
+from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
+from raftd.scheduler.state.indexes import classify
+from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
+from tests.raftd.scheduler.planning.test_prefetch import Leader
+from tests.raftd.scheduler.world import START_MS, SchedulerWorld, registration, submission
+
+MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+
+
+def worker(incarnation: int = 1, *, temporary: bool = False, left_ms: int = 0) -> RegisterNode:
+    """Return the registration of the worker w7."""
+    plain = replace(registration("w7", incarnation), role=NodeRole.WORKER)
+    return replace(plain, temporary=temporary, ends_at_ms=left_ms and START_MS + left_ms)
+
+
+def with_worker(command: RegisterNode) -> SchedulerWorld:
+    world = SchedulerWorld()
+    world.do(command)
+    return world
+
+
+def timed(world: SchedulerWorld, run_timeout_ms: int, grace_ms: int = 0) -> int:
+    """Submit a task with these times, and return its id."""
+    spec = TaskSpec("noop", run_timeout_ms=run_timeout_ms, grace_ms=grace_ms)
+    return world.accept(submission(world.new_request_id(), spec)).first_task_id
+
+
+def test_a_temporary_worker_that_stops_is_removed_and_tasks_on_their_way_to_it_have_no_crash() -> None:
+    world = with_worker(worker(temporary=True))
+    placed, reserved = world.submit(), world.submit()
+    world.occupy(placed, "w7")
+    world.reserve(reserved, "w7")
+    world.do(NodeLost("w7", 1, stopped=True))
+    assert not world.state.nodes
+    for task in map(world.task, (placed, reserved)):
+        assert (task.state, task.crashes, task.failures) == (TaskState.PENDING, 0, 0)
+
+
+def test_a_worker_with_a_directory_counts_as_stopped_and_keeps_its_cordon_and_labels() -> None:
+    world = with_worker(worker())
+    world.set_eligibility("w7", Eligibility.CORDONED)
+    world.set_labels("w7", ("rack", "a"))
+    world.do(NodeLost("w7", 1, stopped=True))
+    world.later(100 * LOST_WORKER_TTL_MS)
+    assert (world.state.nodes["w7"].health_status, world.plan()) == ("stopped", ())
+    world.do(worker(2))
+    node = world.state.nodes["w7"]
+    assert (node.health_status, node.eligibility) == ("up", Eligibility.CORDONED)
+    assert node.all_labels == (("rack", "a"),)
+    world.lose("w7")
+    world.later(100 * LOST_WORKER_TTL_MS)
+    assert (world.state.nodes["w7"].health_status, world.plan()) == ("lost", ())
+
+
+def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
+    world = with_worker(worker(temporary=True))
+    world.lose("w7")
+    world.later(HOUR_MS - 1)
+    world.do(worker(2, temporary=True))
+    world.lose("w7")
+    world.later(HOUR_MS - 1)
+    assert world.plan() == ()
+    world.later(1)
+    assert world.plan() == (ForgetNode("w7"),)
+    in_flight = InFlight()
+    in_flight.add(world.plan())
+    assert world.plan(in_flight) == ()
+    world.place()
+    assert not world.state.nodes
+
+
+def test_a_temporary_worker_never_counts_as_the_holder_of_a_blob() -> None:
+    world = with_worker(worker(temporary=True))
+    world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
+    assert [record.holders for _, record in world.state.blobs.items()] == [("n1",)]
+
+
+def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_says_why() -> None:
+    world = with_worker(worker(left_ms=HOUR_MS))
+    world.later(10 * MINUTE_MS)
+    long, graceful = timed(world, 51 * MINUTE_MS), timed(world, 50 * MINUTE_MS, grace_ms=1)
+    fitting, unlimited = timed(world, 50 * MINUTE_MS), timed(world, 0)
+    for expected in (fitting, unlimited):
+        world.place()
+        assert world.on_slot("w7") == [expected]
+        world.end(expected)
+    assert (world.plan(), world.queue()) == ((), [long, graceful])
+    (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
+    (reason,) = verdict.reasons
+    assert all(word in reason for word in ("time limit", "50m", "51m", "--grace"))
+
+
+def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submission() -> None:
+    world = with_worker(worker(left_ms=HOUR_MS))
+    world.later(HOUR_MS - MINUTE_MS)
+    new = submission("new", TaskSpec("noop", run_timeout_ms=2 * MINUTE_MS))
+    assert not place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [new], world.now_ms)
+    leader = Leader(world)
+    measured = world.submit()
+    leader.place()
+    leader.end(measured)
+    first, _, short = world.submit(), timed(world, 2 * MINUTE_MS), timed(world, 1_000)
+    leader.place()
+    assert world.on_slot("w7") == [first, short]
+
+
+def test_a_worker_corrects_its_time_limit_without_losing_its_tasks() -> None:
+    world = with_worker(worker(left_ms=HOUR_MS))
+    task_id = world.submit()
+    world.place()
+    world.do(worker(left_ms=MINUTE_MS))
+    assert (world.state.nodes["w7"].ends_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
+
+
+def test_times_are_rounded_up_a_little_and_make_few_classes() -> None:
+    rounded = {
+        ms: classify(TaskSpec("noop", run_timeout_ms=ms)).time_ms for ms in range(1, 24 * HOUR_MS, 9_973)
+    }
+    assert all(ms <= time_ms <= max(ms + 1_000, 1.1 * ms) for ms, time_ms in rounded.items())
+    assert len({*rounded.values()}) < 300

@@ -1,0 +1,81 @@
+"""Measurement of the memory that a task needs, including its indexes and its request record."""
+
+import gc
+import tracemalloc
+from collections.abc import Callable
+
+import pytest
+
+from raftd.codec.entries import decode_batch, encode_batch
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state import tables
+from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submit, Vacate
+from raftd.scheduler.state.model import ArraySpec, AttemptOutcome, TaskSpec
+from raftd.scheduler.state.replies import Occupied, Reply
+from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
+
+TASKS = 4_000
+SLOTS = 100
+
+
+def array(first: int) -> list[Command]:
+    return [submission(request_id(first), TaskSpec("noop", args=("{}",)), ArraySpec(0, 999))]
+
+
+def singles(first: int) -> list[Command]:
+    """Return submissions of single tasks, each with its own argument and request id, as the SDK creates them."""
+    return [single(number) for number in range(first, first + 1_000)]
+
+
+def single(number: int) -> Submit:
+    return submission(request_id(number), TaskSpec("noop", args=(f"input-{number}",)))
+
+
+def request_id(number: int) -> str:
+    return f"{START_MS:012x}-{number:020x}"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("submissions", "pending_bytes", "finished_bytes"),
+    # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.
+    [(array, 300, 350), (singles, 600, 580)],
+)
+def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
+    submissions: Callable[[int], list[Command]],
+    pending_bytes: int,
+    finished_bytes: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)  # measure what each task needs if there are many
+    machine = StateMachine()
+    machine.apply_genesis(1, GENESIS)
+
+    def apply(commands: list[Command]) -> tuple[Reply, ...]:
+        index = machine.applied_index + 1
+        # Decode the entries, as a node does.
+        entry = encode_batch(Batch(Header(START_MS + index, 0), tuple(commands)))
+        return machine.apply(index, decode_batch(entry)).replies
+
+    apply([registration("n1", slots=SLOTS)])
+    gc.collect()
+    tracemalloc.start(1)
+    try:
+        for first in range(0, TASKS, 1_000):
+            apply(submissions(first))
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] / TASKS < pending_bytes
+        for first in range(1, TASKS + 1, SLOTS):
+            placed = apply([Occupy(first + slot, "n1", 1, slot) for slot in range(SLOTS)])
+            apply([end_of(reply) for reply in placed])
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] / TASKS < finished_bytes
+    finally:
+        tracemalloc.stop()
+    assert machine.state.indexes.finished_count == TASKS
+
+
+def end_of(placed: Reply) -> Vacate:
+    assert isinstance(placed, Occupied)
+    outcome, times = AttemptOutcome.SUCCEEDED, (START_MS + placed.task_id, START_MS + placed.task_id + 9)
+    return Vacate(placed.task_id, placed.attempt, placed.token, outcome, "", b"ok", (), *times)

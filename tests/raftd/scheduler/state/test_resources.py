@@ -1,0 +1,49 @@
+"""Sizes, GPUs and limits as people write them, and the values that the state machine refuses."""
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from raftd.scheduler.state.commands import SetLabels
+from raftd.scheduler.state.model import Needs, TaskSpec
+from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.resources import MAX_MEMORY_MIB, format_memory, parse_memory_mib, rounded_up
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+
+@pytest.mark.parametrize(
+    ("text", "mib"), [("500M", 500), ("1.5g", 1536), ("8GiB", 8192), ("2 TB", 2 << 20), ("1K", 1)]
+)
+def test_sizes(text: str, mib: int) -> None:
+    assert parse_memory_mib(text) == mib
+
+
+@example(1281)
+@given(st.integers(1, MAX_MEMORY_MIB))
+def test_a_size_is_rounded_up_by_at_most_an_eighth_and_only_once(mib: int) -> None:
+    rounded = rounded_up(mib)
+    assert mib <= rounded <= mib * 9 / 8
+    assert rounded_up(parse_memory_mib(format_memory(rounded))) == rounded, "people can type what they see"
+
+
+def test_rounding_leaves_few_sizes() -> None:
+    assert len({rounded_up(mib) for mib in range(1024, 65_536)}) < 50
+
+
+@pytest.mark.parametrize(
+    "needs",
+    [
+        Needs(-1), Needs(1 << 40), Needs(0, 1500), Needs(0, -1000), Needs(0, -1), Needs(limits=(("db", 0),)),
+        Needs(limits=(("", 1),)), Needs(limits=(("\x1b", 1),)), Needs(limits=(("db", 1), ("db", 2))),
+    ],
+)  # fmt: skip
+def test_the_state_machine_refuses_wrong_needs(needs: Needs) -> None:
+    assert isinstance(SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", needs=needs))), Rejection)
+
+
+@pytest.mark.parametrize(
+    "label", [("mem", "lots"), ("mem", "8"), ("gpus", "yes"), ("gpus", "0,0"), ("gpus", "0,")]
+)
+def test_the_state_machine_refuses_wrong_labels(label: tuple[str, str]) -> None:
+    world = SchedulerWorld(["n1"])
+    assert isinstance(world.do(SetLabels("n1", (label,))), Rejection)

@@ -1,0 +1,71 @@
+"""A node that restarts reads many similar pending tasks with little work, and gets the same state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+from msgspec import structs
+
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.state import tables
+from raftd.scheduler.state.commands import Batch, Header
+from raftd.scheduler.state.model import ArraySpec, Parameter, Task, TaskSpec
+from raftd.scheduler.state.replicated import State
+from tests.raftd.scheduler import invariants
+from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.support import calls_of
+
+
+@pytest.fixture(autouse=True)
+def many_tasks_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)
+
+
+def snapshot_of(state: State) -> list[bytes]:
+    return list(encode_snapshot(state.freeze()))
+
+
+def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
+    world = SchedulerWorld(["n1"])
+    parameters = (Parameter("", tuple("x" * size for size in range(300))),)
+    world.accept(submission("a", TaskSpec("noop", client="c"), ArraySpec(0, 299, parameters=parameters)))
+    world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArraySpec(0, 9, max_running=4)))
+    specs = [TaskSpec("noop", args=("x" * n,), priority=n // 3 % 2, delay_ms=n // 9) for n in range(18)]
+    world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
+    world.occupy(7)
+    world.cancel(20)
+    world.cancel(21)
+    restored = decode_snapshot(snapshot_of(world.state))
+    invariants.check_step(world.attempt(7).token, restored)
+    assert len(restored.tasks) == 328
+    assert snapshot_of(restored) == snapshot_of(world.state)
+
+
+def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
+    """Otherwise this node would have other bytes than one that has read the log, and report a different state."""
+    world = SchedulerWorld(["n1"])
+    for _ in range(3):
+        world.submit_array(3)
+
+    def without_last_field(packed: object) -> Task | tables.PackedTask:
+        assert isinstance(packed, tables.SharedSpecTask)
+        return structs.replace(packed, data=msgspec.msgpack.encode(msgspec.msgpack.decode(packed.data)[:-1]))
+
+    frozen = world.state.freeze()
+    earlier = tuple({key: without_last_field(one) for key, one in chunk.items()} for chunk in frozen.tasks)
+    assert snapshot_of(State.thaw(replace(frozen, tasks=earlier))) == snapshot_of(world.state)
+
+
+def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapshot() -> None:
+    world, count = SchedulerWorld(["n1"]), 2_000
+
+    def apply_arrays() -> None:
+        for number in range(4):
+            array = submission(f"r{number}", TaskSpec("noop"), ArraySpec(1, count // 4))
+            world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), (array,)))
+
+    assert calls_of(apply_arrays) < 15 * count
+    snapshot = snapshot_of(world.state)
+    assert calls_of(lambda: decode_snapshot(snapshot)) < 22 * count

@@ -1,0 +1,360 @@
+"""A state machine for tests, with a log index and a clock that the test advances.
+
+All invariants are checked after every entry, so a test fails at the entry that breaks one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TypeVar
+
+from msgspec import structs
+
+from raftd.base.formats import FORMAT
+from raftd.scheduler.planning import planner
+from raftd.scheduler.planning.fair_share import PlannerState
+from raftd.scheduler.reads import queries
+from raftd.scheduler.rules import request_ids
+from raftd.scheduler.rules.state_machine import ApplyResult, StateMachine
+from raftd.scheduler.state.commands import (
+    Batch,
+    Cancel,
+    Command,
+    GraphTask,
+    Header,
+    Invite,
+    MarkStopping,
+    NodeLost,
+    Occupy,
+    RegisterNode,
+    Retry,
+    SetEligibility,
+    SetLabels,
+    SetWaiting,
+    Submit,
+    SubmitGraph,
+    Vacate,
+)
+from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    Attempt,
+    AttemptOutcome,
+    BlobRef,
+    Dependency,
+    Eligibility,
+    FencingToken,
+    Needs,
+    NodeRole,
+    Settings,
+    StopReason,
+    Task,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replicated import State, prefetched_on
+from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
+from tests.raftd.scheduler import invariants
+
+T = TypeVar("T")
+
+START_MS = 1_800_000_000_000
+KINDS = ("noop", "render-tile", "sleep")
+GENESIS = Genesis(
+    cluster_id=0xC0FFEE,
+    epoch=1,
+    members=tuple(Member(f"n{number}", number, f"127.0.0.1:{7000 + number}") for number in range(1, 6)),
+)
+
+INVITE_WORKERS = Invite("workers", "worker", bytes(32))
+"""The command after which a member accepts ``tests.support.certificates.worker_node``."""
+
+
+def store_of(name: str) -> int:
+    """Return the store id of n1, n2, ..."""
+    return int(name[1:])
+
+
+def registration(
+    name: str,
+    incarnation: int = 1,
+    slots: int = 1,
+    kinds: tuple[str, ...] = KINDS,
+    labels: tuple[tuple[str, str], ...] = (),
+) -> RegisterNode:
+    return RegisterNode(
+        name=name,
+        store_id=store_of(name),
+        incarnation=incarnation,
+        role=NodeRole.VOTER,
+        slots=slots,
+        labels=labels,
+        kinds=kinds,
+        address=f"127.0.0.1:{7000 + store_of(name)}",
+    )
+
+
+def made_ms(request_id: str) -> int:
+    """Return the cluster time at which a request id was created.
+
+    In these tests, an id can begin with this time as 12 hex digits.
+    """
+    made = re.match(r"([0-9a-f]{12})-.", request_id)
+    return int(made.group(1), 16) if made else 0
+
+
+def submission(
+    request_id: str, spec: TaskSpec, array: ArraySpec | None = None, after: tuple[Dependency, ...] = ()
+) -> Submit:
+    digest = request_ids.request_digest(spec, array, after)
+    return Submit(request_id, digest, made_ms(request_id), spec, array, after)
+
+
+def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGraph:
+    digest = request_ids.graph_digest("graph", tasks, max_failures)
+    return SubmitGraph(request_id, digest, made_ms(request_id), "graph", tasks, max_failures)
+
+
+def resubmission(request_id: str, task_id: int) -> Retry:
+    return Retry(task_id, request_id, request_ids.retry_digest(task_id), made_ms(request_id))
+
+
+def job_resubmission(
+    request_id: str, job_id: int, *, failed_only: bool = False, memory_mib: int = 0
+) -> Retry:
+    digest = request_ids.retry_digest(0, job_id, failed_only, memory_mib)
+    return Retry(0, request_id, digest, made_ms(request_id), job_id, failed_only, memory_mib)
+
+
+class SchedulerWorld:
+    """One replica of the state machine, with methods that apply commands to it and return the results."""
+
+    def __init__(
+        self,
+        nodes: Iterable[str] = (),
+        *,
+        slots: int = 1,
+        settings: Settings | None = None,
+        format: int = FORMAT,
+    ) -> None:
+        self.machine = StateMachine(State(settings))
+        self.state.format = format
+        self.now_ms = START_MS
+        self.effects: list[Effect] = []
+        self._last_token = FencingToken(0, 0)
+        self._requests = 0
+        self.last_plan = PlannerState()
+        self.machine.apply_genesis(1, GENESIS)
+        for name in nodes:
+            self.register(name, slots=slots)
+
+    @property
+    def state(self) -> State:
+        return self.machine.state
+
+    def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
+        """Apply an entry. Afterwards ``effects`` contains its effects."""
+        header = Header(self.now_ms, random_u64)
+        outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
+        self._last_token = invariants.check_step(self._last_token, self.state)
+        invariants.never_overbooked(self.state, outcome.effects)
+        invariants.paused_stay(outcome.effects)
+        assert len(outcome.replies) == len(commands)
+        self.effects = list(outcome.effects)
+        return outcome
+
+    def do(self, command: Command, *, random_u64: int = 0) -> Reply:
+        """Apply an entry with one command, and return the reply."""
+        return self.apply(command, random_u64=random_u64).replies[0]
+
+    def refused(self, command: Command) -> str:
+        """Apply a command that must be refused without changing the state, and return the code."""
+        before = self.state.freeze()
+        reply = self.do(command)
+        assert isinstance(reply, Rejection), reply
+        after = self.state.freeze()
+        now = {"applied_index": after.head.applied_index, "cluster_time_ms": after.head.cluster_time_ms}
+        assert replace(before, head=structs.replace(before.head, **now)) == after
+        assert not self.effects
+        return reply.code
+
+    def later(self, ms: int) -> None:
+        self.now_ms += ms
+
+    def register(
+        self,
+        name: str,
+        incarnation: int = 1,
+        slots: int = 1,
+        kinds: tuple[str, ...] = KINDS,
+        labels: tuple[tuple[str, str], ...] = (),
+    ) -> Registered:
+        reply = self.do(registration(name, incarnation, slots, kinds, labels))
+        assert isinstance(reply, Registered), reply
+        return reply
+
+    def accept(self, submit: Submit | SubmitGraph | Retry) -> Accepted:
+        reply = self.do(submit)
+        assert isinstance(reply, Accepted), reply
+        return reply
+
+    def submit(
+        self,
+        kind: str = "noop",
+        *,
+        request_id: str = "",
+        priority: int = 0,
+        retries: int = 0,
+        run_timeout_ms: int = 0,
+        args: tuple[str, ...] = (),
+        require: tuple[tuple[str, str], ...] = (),
+        slots: int = 1,
+        needs: Needs | None = None,
+        owner: str = "",
+    ) -> int:
+        """Submit one task and return its id."""
+        spec = TaskSpec(
+            kind,
+            args=args,
+            priority=priority,
+            retries=retries,
+            run_timeout_ms=run_timeout_ms,
+            require=require,
+            slots=slots,
+            needs=needs,
+            owner=owner,
+        )
+        return self.accept(submission(request_id or self.new_request_id(), spec)).first_task_id
+
+    def submit_after(self, *after: Dependency, count: int = 0, max_failures: int = 0) -> Accepted:
+        """Submit one task, or an array, with these dependencies."""
+        array = ArraySpec(0, count - 1, max_failures) if count else None
+        return self.accept(submission(self.new_request_id(), TaskSpec("noop"), array, after))
+
+    def submit_array(self, count: int, *, max_failures: int = 0, retries: int = 0) -> Accepted:
+        spec = TaskSpec("render-tile", args=("{}",), retries=retries)
+        return self.accept(submission(self.new_request_id(), spec, ArraySpec(0, count - 1, max_failures)))
+
+    def new_request_id(self) -> str:
+        self._requests += 1
+        return f"request-{self._requests}"
+
+    def occupy(self, task_id: int, node: str = "n1", slot: int = 0, *extra_slots: int) -> Occupied:
+        incarnation = self.state.nodes[node].incarnation
+        reply = self.do(Occupy(task_id, node, incarnation, slot, extra_slots))
+        assert isinstance(reply, Occupied), reply
+        return reply
+
+    def reserve(self, task_id: int, node: str = "n1", slot: int = 0) -> Occupied:
+        """Reserve a task on an occupied slot."""
+        incarnation = self.state.nodes[node].incarnation
+        reply = self.do(Occupy(task_id, node, incarnation, slot, reserve=True))
+        assert isinstance(reply, Occupied), reply
+        return reply
+
+    def withdraw(self, task_id: int) -> Reply:
+        attempt = self.attempt(task_id)
+        return self.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.WITHDRAWN))
+
+    def on_slot(self, node: str = "n1", slot: int = 0) -> list[int]:
+        """Return the ids of the tasks on a slot: the running one, then the reserved ones."""
+        head = self.state.nodes[node].executing[slot]
+        return [] if head is None else [head, *prefetched_on(self.state.nodes[node], slot)]
+
+    def end(
+        self,
+        task_id: int,
+        outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
+        *,
+        reason: str = "",
+        result: bytes | BlobRef | None = None,
+        holders: tuple[str, ...] = (),
+        started_at_ms: int = 0,
+        output_files: tuple[tuple[str, BlobRef], ...] = (),
+    ) -> Reply:
+        """End the current attempt of the task."""
+        attempt = self.attempt(task_id)
+        return self.do(
+            Vacate(
+                task_id,
+                attempt.number,
+                attempt.token,
+                outcome,
+                reason,
+                result,
+                holders,
+                started_at_ms=started_at_ms,
+                ended_at_ms=self.now_ms,
+                output_files=output_files,
+            )
+        )
+
+    def run(
+        self, task_id: int, outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED, node: str = "n1"
+    ) -> TaskState:
+        """Start and end one attempt of the task, and return the state of the task."""
+        self.occupy(task_id, node)
+        self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else "")
+        return self.task(task_id).state
+
+    def cancel(self, task_id: int) -> Reply:
+        return self.do(Cancel(task_id=task_id))
+
+    def cancel_job(self, job_id: int) -> Reply:
+        return self.do(Cancel(job_id=job_id))
+
+    def time_out(self, task_id: int) -> Reply:
+        return self.stop(task_id, StopReason.TIMED_OUT)
+
+    def stop(self, task_id: int, reason: StopReason) -> Reply:
+        """Ask the current attempt of the task to stop."""
+        attempt = self.attempt(task_id)
+        return self.do(MarkStopping(task_id, attempt.number, attempt.token, reason))
+
+    def set_eligibility(self, node: str, eligibility: Eligibility, deadline_ms: int = 0) -> Reply:
+        return self.do(SetEligibility(node, eligibility, deadline_ms))
+
+    def set_labels(self, node: str, *labels: tuple[str, str], remove: tuple[str, ...] = ()) -> Reply:
+        return self.do(SetLabels(node, labels, remove))
+
+    def wait(self, *task_ids: int, node: str = "n1") -> Reply:
+        """Declare that exactly these tasks of the node wait for other tasks."""
+        tokens = tuple(self.attempt(task_id).token for task_id in task_ids)
+        return self.do(SetWaiting(node, self.state.nodes[node].incarnation, tokens))
+
+    def lose(self, node: str) -> Reply:
+        return self.do(NodeLost(node, self.state.nodes[node].incarnation))
+
+    def task(self, task_id: int) -> Task:
+        task = self.state.tasks.get(task_id)
+        assert task is not None
+        return task
+
+    def attempt(self, task_id: int) -> Attempt:
+        return self.task(task_id).attempts[-1]
+
+    def caused(self, kind: type[T]) -> list[T]:
+        """Return the effects of this type that the last entry had."""
+        return [effect for effect in self.effects if isinstance(effect, kind)]
+
+    def queue(self, limit: int = 1_000) -> list[int]:
+        """Return the ids of the tasks in the queue, in order."""
+        return [task.id for task in queries.next_pending(self.state, limit)]
+
+    def executing(self) -> dict[tuple[str, int], int]:
+        return {(row.node, row.slot): row.task.id for row in queries.executing_rows(self.state)}
+
+    def free(self) -> dict[str, int]:
+        return {node.name: node.slots_free for node in queries.free_nodes(self.state)}
+
+    def plan(self, in_flight: planner.InFlight | None = None, **kwargs: int) -> tuple[Command, ...]:
+        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), memo=self.last_plan)
+        return planner.plan(view, planner.Observations(), self.now_ms, **kwargs)
+
+    def place(self) -> None:
+        """Plan and apply, as a leader does."""
+        commands = self.plan()
+        outcome = self.apply(*commands)
+        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]

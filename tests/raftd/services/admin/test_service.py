@@ -1,0 +1,298 @@
+"""The Admin service: node status, membership, node settings, and backups."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from msgspec import structs
+
+from raftd.codec.entries import encode_batch, encode_conf_change
+from raftd.codec.entry_summary import summarize_entry
+from raftd.pb import admin_pb2 as pb
+from raftd.raft.types import Entry, EntryType
+from raftd.scheduler.state.commands import (
+    Batch,
+    Cancel,
+    Command,
+    ForgetNode,
+    Header,
+    MembershipChange,
+    MembershipChangeKind,
+    NodeLost,
+)
+from raftd.scheduler.state.model import Eligibility, NodeRole, Settings
+from raftd.scheduler.state.replies import NodeChanged
+from raftd.transport.channels import USER_KEY
+from raftd.transport.peer_client import RpcFailed
+from tests.raftd.scheduler.world import registration
+from tests.raftd.services.members import STARTED_AT_MS, ServedMember, served_cluster
+from tests.raftd.services.scheduler.test_service import a_task, ready, submit
+from tests.raftd.services.servers import failure_of
+from tests.support import eventually
+
+
+async def add_lost_worker(leader: ServedMember) -> None:
+    """Let the cluster use the newest format, and give it the lost worker w9."""
+    worker = structs.replace(registration("n9"), name="w9", store_id=99, role=NodeRole.WORKER)
+    await leader.member.node.propose([worker, NodeLost("w9", worker.incarnation)], timeout=20)
+
+
+async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        await served.cluster.agree()
+        name, store_id = follower.member.name, follower.member.store_id
+        follower.faults.change([("n9", name)], [], heal=False)
+        taken = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
+        began_ms = time.time_ns() // 1_000_000
+        info = await follower.admin.NodeInfo(pb.NodeInfoRequest())
+        assert (info.name, info.cluster_id, info.store_id) == (name, f"{0xC1:016x}", f"{store_id:016x}")
+        assert (info.incarnation, info.started_at_ms, info.slots_ready) == (4, STARTED_AT_MS, True)
+        assert (info.role, info.membership, info.leader) == ("follower", "voter", leader.member.name)
+        assert info.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
+        assert info.last_index >= info.commit_index >= info.last_applied >= taken.index > 0
+        assert (info.snapshot_index, info.snapshot_bytes) == (taken.index, taken.size_bytes)
+        assert (info.fault_injection, list(info.cuts)) == (True, [pb.Cut(from_node="n9", to_node=name)])
+        assert began_ms <= info.clock_ms <= time.time_ns() // 1_000_000
+        assert not info.peers
+
+        info = await leader.admin.NodeInfo(pb.NodeInfoRequest())
+        assert (info.role, info.leader, info.voted_for) == ("leader", info.name, info.name)
+        assert {peer.name for peer in info.peers} == {"n1", "n2", "n3"} - {info.name}
+        assert all(peer.next_index > peer.match_index for peer in info.peers)
+        assert not info.snapshot_index, "a snapshot is taken on the node that gets the call"
+
+
+async def test_the_leader_and_the_members_are_reported_after_every_change(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        watch = aiter(follower.admin.WatchMembers(pb.WatchMembersRequest()))
+
+        async def next_with(wanted: Callable[[pb.WatchMembersResponse], object]) -> Any:
+            while not wanted(told := await anext(watch)):
+                pass
+            return told
+
+        first = await next_with(lambda told: told.leader)
+        assert (first.node, first.leader) == (follower.member.name, leader.member.name)
+        assert first.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
+        assert [member.name for member in first.members.members] == ["n1", "n2", "n3"]
+
+        await leader.admin.AddMember(
+            pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
+        )
+        await next_with(lambda told: len(told.members.members) == 4)
+
+        served.cluster.wire.isolate(follower.member.store_id)
+        follower.member.time_out()
+        none = await next_with(lambda told: not told.leader)
+        assert none.term == 0, "a term without a leader does not change the last known leader"
+
+
+async def test_raft_events_are_sent_at_once_and_when_they_happen(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        events = leader.serving.raft_events
+        events.on_new_term(7, 21)
+        (known,) = [answer async for answer in leader.admin.WatchRaft(pb.WatchRaftRequest())]
+        (began,) = known.events
+        assert (known.node, known.started_at_ms, known.since_us) == ("n1", STARTED_AT_MS, began.time_us)
+        assert (began.number, began.event, began.term, began.index) == (1, "term_began", 7, 21)
+        assert began.message == "n1 has committed entry 21, the first of term 7"
+        assert began.time_us <= known.now_us
+
+        watch = aiter(leader.admin.WatchRaft(pb.WatchRaftRequest(follow=True)))
+        assert list((await anext(watch)).events) == [began]
+        events.on_peer_exited(1)
+        later = await anext(watch)
+        assert [(event.event, list(event.peers)) for event in later.events] == [("peer_ended", ["n1"])]
+
+
+async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        admin = (await served.leader()).admin
+        log = await admin.ReadLog(pb.ReadLogRequest(entry_count=10))
+        rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
+        assert rows[:2] == [(1, 1, "first members"), (2, 2, "no-op")]
+        assert (log.node, log.last_index) == ("n1", rows[-1][0])
+        assert log.commit_index >= 2
+        terms = await admin.ReadLog(pb.ReadLogRequest(entry_count=1, only_terms=True))
+        assert [(entry.term, entry.content) for entry in terms.entries] == [(2, "")]
+
+
+def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
+    joins = MembershipChange(MembershipChangeKind.ADD_VOTER, 4, "n4", "h:4")
+    few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), ForgetNode("w1"))
+    many = (*few, *[Cancel(task_id=1)] * 9)
+    for kind, data, words in (
+        (EntryType.CONF_CHANGE, encode_conf_change([joins]), "add voter n4"),
+        (EntryType.CONF_CHANGE, b"", "end of the change of members"),
+        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, forget node w1"),
+        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), forget node w1"),
+    ):
+        assert summarize_entry(Entry(7, 20, kind, data)) == words
+
+
+async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        await add_lost_worker(leader)
+        served.cluster.join(6)
+        stub = follower.admin
+        request = pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
+        added = await stub.AddMember(request, metadata=((USER_KEY, "anna"),))
+        new = leader.member.state.members[-1]
+        assert (new.name, new.store_id, new.address, new.voter, new.by) == ("n6", 6, "h:6", False, "anna")
+        promoted = await stub.PromoteMember(pb.PromoteMemberRequest(name="n6"))
+        assert leader.member.state.members[-1].voter
+        removed = await stub.RemoveMember(pb.RemoveMemberRequest(name="n6"))
+        assert 0 < added.index < promoted.index < removed.index
+        told = await leader.admin.Members(pb.MembersRequest())
+        assert [(one.name, one.voter) for one in told.members] == [
+            ("n1", True),
+            ("n2", True),
+            ("n3", True),
+        ]
+        assert (list(told.removed_stores), told.joint) == (["0000000000000006"], False)
+
+        code, trailing = await failure_of(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
+        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.NOT_FOUND, "node_not_found")
+        for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
+            wrong = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
+            assert (await failure_of(stub.AddMember(wrong)))[0] is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_a_backup_is_sent_in_parts_and_fails_if_blobs_are_missing(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        stub = (await served.leader()).admin
+        parts = [part.data async for part in stub.Backup(pb.BackupRequest(allow_missing=True))]
+        assert parts == [b"a backup", b" without two blobs"]
+        call = stub.Backup(pb.BackupRequest())
+        assert await call.read() == pb.BackupResponse(data=b"a backup")
+        code, _ = await failure_of(call.read())
+        assert code is grpc.StatusCode.NOT_FOUND
+
+
+async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        backups = leader.backups
+        backups.blobs_fetched.clear()
+        parts = aiter(leader.admin.Backup(pb.BackupRequest(allow_missing=True)))
+        assert [(await anext(parts)).data for _ in range(3)] == [b""] * 3
+        backups.blobs_fetched.set()
+        assert b"".join([part.data async for part in parts]) == b"a backup without two blobs"
+
+        backups.blobs_fetched.clear()
+        backups.ended.clear()
+        call = leader.admin.Backup(pb.BackupRequest())
+        assert await call.read() == pb.BackupResponse()
+        call.cancel()
+        await asyncio.wait_for(backups.ended.wait(), 10)
+
+
+async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        member, stub = leader.member, leader.admin
+        await add_lost_worker(leader)
+        await submit(leader, a_task("a"))
+        await eventually(lambda: executor.started, 10, "the task to run")
+        changes: list[NodeChanged] = []
+        member.applier.on_effects(
+            lambda _, effects: changes.extend(one for one in effects if isinstance(one, NodeChanged))
+        )
+
+        began_ms = member.cluster_clock.now_ms()
+        drained = await stub.SetEligibility(
+            pb.SetEligibilityRequest(node="n1", eligibility="draining", deadline_ms=60_000)
+        )
+        assert (drained.index, drained.running) == (changes[-1].index, 1)
+        node = member.state.nodes["n1"]
+        assert node.eligibility is Eligibility.DRAINING
+        assert began_ms <= node.drain_deadline_ms - 60_000 <= member.cluster_clock.now_ms()
+        await stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="draining"))
+        assert member.state.nodes["n1"].drain_deadline_ms == 0, "it waits without a limit"
+        await stub.SetLabels(
+            pb.SetLabelsRequest(node="n1", set={"zone": "a", "gpu": ""}), metadata=((USER_KEY, "anna"),)
+        )
+        assert changes[-1].by == "anna"
+        labelled = await stub.SetLabels(pb.SetLabelsRequest(node="n1", remove=["gpu"]))
+        assert dict(labelled.labels) == {"zone": "a"}
+        code, _ = await failure_of(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
+        assert code is grpc.StatusCode.FAILED_PRECONDITION, "its lease has not expired"
+        await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
+        code, _ = await failure_of(stub.ForgetNode(pb.ForgetNodeRequest(node="n1")))
+        assert code is grpc.StatusCode.FAILED_PRECONDITION, "it is a member"
+        await stub.ForgetNode(pb.ForgetNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
+        assert "w9" not in member.state.nodes
+        assert (changes[-1].change, changes[-1].by) == ("node_removed", "ben")
+        for call, wanted in (
+            (
+                stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="asleep")),
+                "invalid_request",
+            ),
+            (
+                stub.SetEligibility(pb.SetEligibilityRequest(node="n8", eligibility="ready")),
+                "node_not_found",
+            ),
+            (stub.SetLabels(pb.SetLabelsRequest(node="n1", set={"": "a"})), "invalid_request"),
+            (stub.ForgetNode(pb.ForgetNodeRequest(node="n8")), "node_not_found"),
+        ):
+            assert (await failure_of(call))[1]["raftd-error"] == wanted
+
+
+async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        stub = (await served.leader()).admin
+        told = {
+            setting.name: setting for setting in (await stub.GetSettings(pb.GetSettingsRequest())).settings
+        }
+        assert list(told) == [field.name for field in structs.fields(Settings)]
+        queue = told["max_queue"]
+        assert (queue.value, queue.default_value, queue.least) == (1_000_000, 1_000_000, 1)
+        changed = await stub.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 7, "placement": 2}))
+        now = {setting.name: setting.value for setting in changed.settings}
+        assert (now["max_queue"], now["placement"]) == (7, 2)
+        for changes in ({}, {"max_queue": 8, "nonsense": 1}, {"max_queue": 0}):
+            refused = await failure_of(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
+            assert refused[0] is grpc.StatusCode.INVALID_ARGUMENT
+        settings = (await stub.GetSettings(pb.GetSettingsRequest())).settings
+        assert {setting.name: setting.value for setting in settings} == now
+
+
+CHANGES = (
+    "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "SetEligibility", "SetLabels", "DeclareDead",
+    "ForgetNode", "SetSettings", "Invite", "Uninvite", "RenewKey",
+)  # fmt: skip
+
+
+async def test_every_change_needs_the_leader_and_is_not_forwarded_twice(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        remote = served.cluster.wire.servers[follower.member.store_id]
+        for method in CHANGES:
+            with pytest.raises(RpcFailed) as failed:
+                await leader.caller.unary(remote, f"/raftd.v1.Admin/{method}", b"", 10)
+            assert failed.value.error().code == "not_leader", method
+
+
+async def test_a_change_whose_answer_was_lost_is_not_repeated(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, follower = await served.leader(), await served.follower()
+        leader.faults.change([(leader.member.name, follower.member.name)], [], heal=False)
+        asked = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
+        code, trailing = await failure_of(asked)
+        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
+        assert "request id" not in trailing["raftd-try"], "a change has no request id"
+        contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]
+        assert contents.count("set settings") == 1

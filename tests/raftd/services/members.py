@@ -1,0 +1,226 @@
+"""The real Scheduler and Admin services in front of an in-memory cluster.
+
+The nodes run the real code of Raft and of the scheduler. Network, disk and executors are fakes. Only the read indices,
+for which followers ask the leader, are sent over gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+from raftd.backup.create import BackupCreator
+from raftd.errors import BlobNotFound, InvalidArguments
+from raftd.executor.executor import Executor
+from raftd.monitoring.raft_events import RaftEventLog
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.output.replicas import ReplicaStore
+from raftd.output.store import OutputStore
+from raftd.pb.admin_pb2_grpc import AdminStub
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc.server import RpcServer, Services
+from raftd.scheduler.state.model import FencingToken
+from raftd.services.admin.service import AdminService
+from raftd.services.admin.signing_keys import SigningKeys
+from raftd.services.consensus import ConsensusService
+from raftd.services.forwarding import Forwarder
+from raftd.services.member_service import ServingMember
+from raftd.services.revocation import MemberVerifier
+from raftd.services.scheduler.service import SchedulerService
+from raftd.storage.directory import DataDirectory
+from raftd.tasks import registry
+from raftd.tasks.registry import Registry
+from raftd.transport.channels import RemoteNode
+from raftd.transport.member_client import GrpcMemberClient
+from raftd.transport.network import Network
+from raftd.transport.peer_client import PeerClient
+from tests.raftd.node.cluster import CLUSTER_ID, Member, MemberCluster
+from tests.raftd.services.servers import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
+from tests.raftd.transport.partitions import OwnFaults
+from tests.support import free_port
+from tests.support.certificates import member_file, member_node, worker_node
+
+STARTED_AT_MS = 1_700_000_000_000
+
+
+class RecordedLogs(OutputStore):
+    """The output of a node. What clients confirm and release is only appended to ``calls``."""
+
+    def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:
+        super().__init__(path, 2048)
+        self._calls = calls
+
+    def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
+        self._calls.append((task_id, attempt, stdout_bytes, stderr_bytes))
+
+    def release(self, task_id: int, attempt: int) -> None:
+        self._calls.append((task_id, attempt))
+
+
+class RecordedAttempts:
+    """The attempts of a node without an executor. ``calls`` has what it was asked to do."""
+
+    incarnation = 4
+    attached_to = "n1"
+    slots_ready = 1
+
+    def __init__(self, path: Path) -> None:
+        self.calls: list[tuple[object, ...]] = []
+        self.logs = RecordedLogs(path, self.calls)
+        self.slots = self.attach = self
+
+    def has_token(self, token: FencingToken, shown: str) -> bool:
+        return False
+
+    def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def signal(self, task_id: int, name: str) -> None:
+        self.calls.append((task_id, name))
+
+
+class ScriptedBackups:
+    """Makes a backup that lacks two blobs. It begins when ``blobs_fetched`` is set."""
+
+    def __init__(self) -> None:
+        self.blobs_fetched = asyncio.Event()
+        self.blobs_fetched.set()
+        self.ended = asyncio.Event()
+
+    async def create(self, *, allow_missing: bool, without_results: bool) -> AsyncGenerator[bytes, None]:
+        try:
+            await self.blobs_fetched.wait()
+        finally:
+            self.ended.set()
+        yield b"a backup"
+        if not allow_missing:
+            raise BlobNotFound("no node can send 2 inputs or results now")
+        yield b" without two blobs"
+
+
+@dataclass
+class ServedMember:
+    """A member and its server."""
+
+    member: Member
+    server: RpcServer
+    caller: PeerClient
+    faults: OwnFaults
+    stub: SchedulerStub
+    admin: AdminStub
+    attempts: RecordedAttempts
+    backups: ScriptedBackups
+    serving: ServingMember
+    address: str
+    of_worker: SchedulerStub
+    """Calls this member with the certificate of the worker w9."""
+
+
+def _check(args: Sequence[str]) -> None:
+    if "bad" in args:
+        raise InvalidArguments("noop takes no such argument")
+
+
+@cache
+def _registry() -> Registry:
+    """Return the kinds ``noop``, which refuses only the argument ``bad``, and ``unheard-of``, which no node allows."""
+    noop = replace(registry.load().kinds["noop"], check=_check)
+    return Registry({"noop": noop, "unheard-of": replace(noop, opt_in=True)})
+
+
+class ServedCluster:
+    """A cluster with a server for each member."""
+
+    def __init__(self, cluster: MemberCluster, path: Path) -> None:
+        self.cluster = cluster
+        self.served: dict[int, ServedMember] = {}
+        self._path = path
+
+    async def leader(self) -> ServedMember:
+        """Wait for a leader that serves, and return it."""
+        return self.served[(await self.cluster.leader()).store_id]
+
+    async def follower(self) -> ServedMember:
+        """Return a follower that knows the leader."""
+        leader = await self.leader()
+        return next(one for one in self.served.values() if one is not leader)
+
+    async def serve(self, member: Member, stack: AsyncExitStack) -> None:
+        """Start a server for a member."""
+        local, address = member_node(CLUSTER_ID, member.store_id, member.name), f"127.0.0.1:{free_port()}"
+        joined = member_file(CLUSTER_ID, member.name, ())
+        faults = OwnFaults(member.name, self._path / f"faults-{member.name}.json")
+        caller = PeerClient(local, faults)
+        copies = ReplicaStore(self._path / f"copies-{member.name}")
+        copies.load()
+        attempts, backups = RecordedAttempts(self._path / f"output-{member.name}"), ScriptedBackups()
+        members = member.parts.members
+        serving = ServingMember(
+            **vars(replace(member.parts, local=local)),
+            executor=cast("Executor", attempts),
+            peer_client=caller,
+            faults=faults,
+            started_at_ms=STARTED_AT_MS,
+            directory=cast(
+                "DataDirectory", SimpleNamespace(starts=no_starts(), recovered=member.directory.recovered)
+            ),
+            storage=member.storage,
+            registry=_registry(),
+            network=Network(local, lambda: 1, faults),
+            forwarder=Forwarder(member.node, members, caller),
+            leadership=member.leadership,
+            membership=member.membership,
+            consistency=ConsistencyChecker(member.parts),
+            snapshots=member.snapshots,
+            backups=cast("BackupCreator", backups),
+            raft_events=RaftEventLog(members.name_of, is_first_start=False),
+            change_feed=member.history,
+            awaited=member.awaited,
+            output_replicas=copies,
+            signing_keys=SigningKeys(replace(member.parts, local=local), joined),
+        )
+        self.cluster.wire.reads[member.store_id] = GrpcMemberClient(caller, members.remote)
+        services = Services(
+            SchedulerService(serving),
+            AdminService(serving),
+            FakeBlobs(),
+            FakeStores(),
+            MemberVerifier(serving),
+            ConsensusService(serving),
+        )
+        server = RpcServer(address, local, faults, member.node, services)
+        await server.start()
+        stack.push_async_callback(server.stop, 0)
+        stack.push_async_callback(caller.close)
+        channel = await stack.enter_async_context(channel_to(address))
+        of_worker = await stack.enter_async_context(channel_of(worker_node(CLUSTER_ID, 9, "w9"), address))
+        self.served[member.store_id] = ServedMember(
+            member,
+            server,
+            caller,
+            faults,
+            SchedulerStub(channel),
+            AdminStub(channel),
+            attempts,
+            backups,
+            serving,
+            address,
+            SchedulerStub(of_worker),
+        )
+        self.cluster.wire.servers[member.store_id] = RemoteNode(member.name, member.store_id, address)
+
+
+@asynccontextmanager
+async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
+    """Run a cluster with this many members."""
+    async with MemberCluster(size) as cluster, AsyncExitStack() as stack:
+        served = ServedCluster(cluster, path)
+        for member in cluster.members:
+            await served.serve(member, stack)
+        yield served

@@ -1,0 +1,82 @@
+"""Both ends of the Attach stream, as nodes use them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import NoLeader, Unavailable
+from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
+from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
+from raftd.transport.partitions import FaultTable
+from raftd.transport.peer_client import PeerClient
+from tests.raftd.node.cluster import CLUSTER_ID
+from tests.raftd.scheduler.world import INVITE_WORKERS
+from tests.raftd.services.members import ServedMember, served_cluster
+from tests.support import eventually
+from tests.support.certificates import worker_node
+
+HELLO = Hello(
+    store_id=9, name="w9", incarnation=1, role="worker", slots=1, labels={}, kinds=("noop",),
+    address="w9:1", running=(), pid=1, start=1,
+)  # fmt: skip
+
+
+@asynccontextmanager
+async def attached(leader: ServedMember, path: Path) -> AsyncIterator[GrpcAttachStream]:
+    """Attach an executor and wait for its Welcome."""
+    await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
+    caller = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
+    stream = await GrpcAttachTransport(caller).connect(leader.member.name, leader.address)
+    try:
+        await stream.send(AttachUp(hello=HELLO))
+        assert (await stream.receive()).welcome is not None
+        yield stream
+    finally:
+        await stream.close()
+        await caller.close()
+
+
+async def renewal(stream: GrpcAttachStream) -> AttachDown:
+    """Receive messages until one renews the lease."""
+    while (message := await stream.receive()).renewal is None:
+        pass
+    return message
+
+
+async def test_an_executor_attaches_and_renews_its_lease(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with attached(leader, tmp_path) as stream:
+            for sequence in (1, 2):
+                await stream.send(AttachUp(heartbeat=Heartbeat(sequence)))
+                renewed = await renewal(stream)
+                assert renewed.renewal is not None
+                assert renewed.renewal.sequence == sequence
+        await eventually(lambda: leader.member.sessions.session("w9") is None, 10, "the end")
+
+
+async def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with attached(leader, tmp_path) as stream:
+            session = leader.member.sessions.session("w9")
+            assert session is not None
+            session.close(NoLeader("this node no longer leads"))
+            with pytest.raises(NoLeader, match="no longer leads"):
+                await asyncio.wait_for(renewal(stream), 30)
+            with pytest.raises(Unavailable):
+                await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+
+
+@pytest.mark.parametrize("cut", [("w9", "n1"), ("n1", "w9")])
+async def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, cut: tuple[str, str]) -> None:
+    async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
+        (await served.leader()).faults.change([cut], [], heal=False)
+        await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+        with pytest.raises(Unavailable, match="is cut"):
+            await asyncio.wait_for(renewal(stream), 30)

@@ -1,0 +1,56 @@
+"""The compact list of all attempts."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state.commands import NodeLost
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.services.scheduler import attempt_list
+from raftd.services.scheduler.attempt_list import list_attempts
+from tests.raftd.scheduler.world import SchedulerWorld
+
+
+async def messages_of(world: SchedulerWorld) -> list[pb.ListAttemptsResponse]:
+    return [message async for message in list_attempts(world.state)]
+
+
+async def test_the_list_contains_each_attempt_that_has_begun() -> None:
+    world = SchedulerWorld(["n1", "n2"])
+    first = world.submit_array(2).first_task_id
+    second = first + 1
+    alone = world.submit()
+    began_ms = world.now_ms
+    world.occupy(first, "n1")
+    world.occupy(second, "n2")
+    world.later(100)
+    heard_ms = world.now_ms
+    world.later(6_000)
+    world.do(NodeLost("n2", 1, heard_ms=heard_ms))
+    (message,) = await messages_of(world)
+    texts = list(message.new_texts)
+    assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
+    assert [texts[position] for position in message.nodes] == ["n1", "n2"]
+    assert [texts[position] for position in message.names] == [world.task(first).spec.kind] * 2
+    assert list(message.started_at_ms) == [world.state.dates.date_ms(began_ms)] * 2
+    assert list(message.ended_at_ms) == [0, world.state.dates.date_ms(heard_ms)]
+    assert list(message.outcomes) == [0, AttemptOutcome.LOST]
+    assert list(message.array_indexes) == [world.task(task_id).array_index for task_id in (first, second)]
+    assert list(message.job_ids) == [world.task(first).job_id] * 2
+    assert message.next_index == world.state.applied_index + 1
+
+
+async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
+    world = SchedulerWorld(["n1"])
+    first = world.submit_array(300).first_task_id  # the state stores 256 tasks in one chunk
+    last = first + 299
+    for task_id in (first, last):
+        world.run(task_id)
+    parts = await messages_of(world)
+    assert [list(part.task_ids) for part in parts] == [[first], [last], []]
+    assert [list(part.new_texts) for part in parts] == [
+        ["n1", world.task(1).spec.kind],
+        *[[]] * (len(parts) - 1),
+    ]

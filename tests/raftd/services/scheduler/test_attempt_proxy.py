@@ -1,0 +1,73 @@
+"""Calls about an attempt reach the node that runs it, and the node knows whether a client reads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+from msgspec.structs import replace
+
+from raftd.output.store import CompleteOutput, OutputStore
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
+from raftd.services.worker import WorkerService
+from tests.raftd.node.executors import FakeExecutor
+from tests.raftd.services.members import served_cluster
+from tests.raftd.services.scheduler.test_service import a_task, submit
+from tests.raftd.services.servers import failure_of
+from tests.support import eventually
+from tests.support.certificates import worker_node
+
+
+async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, other = await served.leader(), await served.follower()
+        executor = FakeExecutor(other.member.name, other.member.store_id)
+        executor.hello = replace(executor.hello, address=other.address)
+        executor.attach(leader.member)
+        await eventually(lambda: executor.renewals, 10, "a renewal")
+        (reply,) = await submit(leader, a_task("a"))
+        task_id = reply.accepted.task_id
+        await eventually(lambda: executor.started, 10, "the task to run")
+        for asked in (leader, other):
+            await asked.stub.Signal(pb.SignalRequest(task_id=task_id, signal="INT"), timeout=30)
+            await asked.stub.ConfirmOutput(
+                pb.ConfirmOutputRequest(task_id=task_id, attempt=1, stdout_bytes=7), timeout=30
+            )
+            await asked.stub.ConfirmOutput(
+                pb.ConfirmOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
+            )
+        assert leader.attempts.calls == []
+        assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0), (1, 1)]
+        (reply,) = await submit(leader, a_task("b"))  # the only slot is occupied
+        for unknown, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
+            call = leader.stub.Signal(pb.SignalRequest(task_id=unknown, signal="INT"), timeout=30)
+            assert (await failure_of(call))[1]["raftd-error"] == code
+        await executor.detach()
+
+
+async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path: Path) -> None:
+    store = OutputStore(tmp_path, 2048)
+    output = cast("CompleteOutput", store.begin(1, 1, complete=True))
+    output.write("stdout", b"hello")
+    server = grpc.aio.server()
+    worker = SimpleNamespace(local=worker_node(0xC1, 9, "w1"), executor=SimpleNamespace(logs=store))
+    add_SchedulerServicer_to_server(
+        WorkerService(cast("Any", worker), cast("Any", None), cast("Any", None)), server
+    )
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    for consume in (True, False):
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            request = pb.LogsRequest(task_id="t1", attempt=1, follow=True, consume=consume)
+            call = SchedulerStub(channel).Logs(request)
+            async for response in call:
+                assert response.data == b"hello"
+                break
+            assert output.has_reader == consume
+        await eventually(
+            lambda: not output.has_reader, 20, "the node to notice that the connection is closed"
+        )
+    await server.stop(0)

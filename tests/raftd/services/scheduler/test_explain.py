@@ -1,0 +1,55 @@
+"""Scheduling requirements in the answers of Explain and Status, from leaders and followers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import grpc
+
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftd.services.members import served_cluster
+from tests.raftd.services.scheduler.test_service import STALE, a_task, ready, submit
+from tests.raftd.services.servers import failure_of
+from tests.support import eventually
+
+
+async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 3) as served:
+        leader, executor = await ready(served)
+        follower = await served.follower()
+        (reply,) = await submit(leader, a_task("first", require={"gpu": "a100"}))
+        asked = pb.ExplainRequest(task_id=reply.accepted.task_id)
+        for one in (leader, follower):
+            told = await one.stub.Explain(asked, timeout=30)
+            assert told.task.task_id == reply.accepted.task_id
+            assert told.summary == "t1 waits for a node that can run it; none of the 1 nodes can"
+            (verdict,) = told.nodes
+            assert (verdict.node, verdict.fits, verdict.available) == (leader.member.name, False, False)
+            assert list(verdict.reasons) == ["label gpu=a100 is missing"]
+            assert told.read.answered_by == leader.member.name
+            assert not told.read.stale
+
+        await executor.detach()
+
+        session = leader.member.sessions.session
+        await eventually(lambda: session(leader.member.name) is None, 20, "the end of the stream")
+        told = await follower.stub.Explain(asked, timeout=30)
+        assert "it has no working connection to the leader" in told.nodes[0].reasons
+        asked.options.CopyFrom(STALE)
+        await eventually(lambda: follower.member.state.tasks.get(1), 10, "the task")
+        told = await follower.stub.Explain(asked, timeout=30)
+        assert list(told.nodes[0].reasons) == ["label gpu=a100 is missing"], (
+            "only the leader knows which streams are open"
+        )
+        assert told.read.stale
+        unknown = await failure_of(leader.stub.Explain(pb.ExplainRequest(task_id="t99"), timeout=30))
+        assert unknown[0] is grpc.StatusCode.NOT_FOUND
+
+
+async def test_a_task_of_several_slots_is_in_the_table_once_for_each_of_them(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, _ = await ready(served, slots=3)
+        await submit(leader, a_task("first", slots=2))
+        await eventually(lambda: leader.member.state.nodes["n1"].occupants, 10, "the placement")
+        status = await leader.stub.Status(pb.StatusRequest(), timeout=30)
+        assert [(row.slot, row.task_id) for row in status.executing] == [(0, "t1"), (1, "t1")]

@@ -1,0 +1,361 @@
+"""The output of attempts on other nodes: how it is copied, and how it is found after nodes were lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftd.errors import LogsGone, PeerUnreachable, RaftdError, Refused
+from raftd.node.member_directory import MemberDirectory, MemberView
+from raftd.output.replicas import Outbox, ReplicaStore
+from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
+from raftd.output.store import OutputStore
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import LocalContext, status_code, trailing_metadata
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.commands import CountLackingOutput, SetDeparting
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.services.scheduler import logs as logs_module
+from raftd.services.scheduler.logs import LogsHandler
+from raftd.transport.channels import RemoteNode
+from raftd.transport.peer_client import PeerClient, RpcFailed
+from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support import eventually, no_free_descriptor
+
+
+class Net:
+    """Nodes that call each other without a network.
+
+    Attributes:
+        down: nodes that cannot be reached.
+        frozen: nodes that never answer.
+        calls: how often each node was called.
+        catch_up: applies the entries that the nodes lack.
+    """
+
+    def __init__(self, path: Path, *names: str) -> None:
+        self.world = SchedulerWorld(list(names))
+        self.members = tuple(MemberView(name, int(name[1:]), name, voter=name[0] == "n") for name in names)
+        self.down: set[str] = set()
+        self.frozen: set[str] = set()
+        self.calls: Counter[str] = Counter()
+        self.catch_up: Callable[[], object] = lambda: None
+        self.nodes = {name: OneNode(self, path / name, name) for name in names}
+
+    def remove(self, name: str) -> None:
+        """Remove a node from the cluster."""
+        self.down.add(name)
+        self.members = tuple(member for member in self.members if member.name != name)
+
+    def run(self, node: str, stderr: bytes) -> int:
+        """Run a task that fails, and return its id."""
+        task_id = self.world.submit()
+        self.world.occupy(task_id, node)
+        output = self.nodes[node].own.begin(task_id, 1)
+        output.write("stderr", stderr)
+        output.end()
+        self.world.end(task_id, AttemptOutcome.FAILED)
+        return task_id
+
+    async def read_barrier(self, **_: float) -> None:
+        """Bring the state up to date."""
+        self.catch_up()
+
+    async def reach(self, node: str) -> LogsHandler:
+        """Return the service of a node."""
+        self.calls[node] += 1
+        if node in self.down:
+            raise PeerUnreachable(f"{node} cannot be reached")
+        if node in self.frozen:
+            await asyncio.Event().wait()
+        return self.nodes[node].control
+
+
+class NetMembers(MemberDirectory):
+    """The members of a ``Net``."""
+
+    def __init__(self, net: Net) -> None:
+        super().__init__(StateMachine(net.world.state), 0)
+        self._net = net
+
+    def all(self) -> tuple[MemberView, ...]:
+        return self._net.members
+
+    def all_nodes(self) -> tuple[MemberView, ...]:
+        return self._net.members
+
+
+class NetCaller:
+    """Calls the nodes of a ``Net`` (``raftd.transport.peer_client.PeerClient``)."""
+
+    def __init__(self, net: Net, name: str) -> None:
+        self._net = net
+        self.local = SimpleNamespace(name=name)
+
+    async def unary(self, remote: RemoteNode, method: str, request: bytes, *_: object) -> bytes:
+        assert method == STORE_LOGS
+        control = await self._net.reach(remote.name)
+        sender = next(member.store_id for member in self._net.members if member.name == self.local.name)
+        return (await control.store(pb.StoreLogsRequest.FromString(request), sender)).SerializeToString()
+
+    async def stream(
+        self, remote: RemoteNode, method: str, request: bytes, *_: object
+    ) -> AsyncGenerator[bytes, None]:
+        control = await self._net.reach(remote.name)
+        try:
+            async for piece in control.read(
+                pb.LogsRequest.FromString(request), cast("Any", LocalContext(20))
+            ):
+                yield piece.SerializeToString()
+        except RaftdError as error:
+            raise RpcFailed(status_code(error), error.message, trailing_metadata(error)) from None
+
+
+class OneNode:
+    """A node with its output, its copies and its services."""
+
+    def __init__(self, net: Net, path: Path, name: str) -> None:
+        self.own = OutputStore(path / "own", 2048)
+        self.own.load()
+        self.copies = ReplicaStore(path / "copies", max_attempts=3)
+        self.copies.load()
+        members, caller = NetMembers(net), cast("PeerClient", NetCaller(net, name))
+        member = SimpleNamespace(
+            local=caller.local,
+            node=net,
+            state=net.world.state,
+            members=members,
+            executor=SimpleNamespace(logs=self.own),
+            output_replicas=self.copies,
+            peer_client=caller,
+        )
+        self.control = LogsHandler(cast("Any", member))
+        self.copier = OutputReplicator(
+            Outbox(self.own),
+            lambda: [one.remote for one in members.all() if one.voter],
+            caller,
+            poll_interval_s=0.01,
+            retry_delay_s=0.01,
+        )
+
+    async def hand_over(self, *voters: str) -> int:
+        """Hand over all output to two of these voters. Return how many outputs lack copies."""
+        request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
+        return [answer async for answer in self.control.hand_off(request)][-1].lacking_count
+
+    def has_copy(self, task_id: int) -> bool:
+        """Return whether this node has a copy of a task's output."""
+        try:
+            self.copies.open(task_id, 1)
+        except LogsGone:
+            return False
+        return True
+
+    async def read(self, task_id: int, *, follow: bool = False) -> bytes:
+        """Return the output of a task, as a client gets it from this node."""
+        asked = pb.LogsRequest(task_id=f"t{task_id}", follow=follow)
+        return b"".join(
+            [piece.data async for piece in self.control.read(asked, cast("Any", LocalContext(20)))]
+        )
+
+
+@asynccontextmanager
+async def copying(node: OneNode) -> AsyncIterator[None]:
+    """Run a node's copier."""
+    task = asyncio.create_task(node.copier.run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+@pytest.mark.parametrize("size", range(1, 8))
+def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size: int) -> None:
+    voters = [f"n{number}" for number in range(1, size + 1)]
+    chosen = {name: choose_targets(name, voters) for name in voters}
+    assert all(len({name, *holders}) == size // 2 + 1 for name, holders in chosen.items())
+    assert len(set(Counter(holder for holders in chosen.values() for holder in holders).values())) <= 1
+    assert len(set(choose_targets("w1", voters))) == size // 2 + 1, "a worker has no vote"
+
+
+async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
+    net.down.add("n3")
+    task_id = net.run("n2", b"first\nsecond\n")
+    async with copying(ran_it):
+        await eventually(lambda: holder.has_copy(task_id), 20, "n4 has a copy")
+        await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
+        assert not away.has_copy(task_id)
+        net.down.clear()
+        await eventually(lambda: away.has_copy(task_id), 20, "n3 gets its copy later")
+    assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
+
+    calls = net.calls.total()
+    assert await holder.read(task_id) == b"first\nsecond\n"
+    assert net.calls.total() == calls, "a node with a copy asks no other node"
+    net.remove("n2")
+    net.down.add("n3")
+    assert await reader.read(task_id) == b"first\nsecond\n"
+
+
+async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.world.submit()
+    net.world.occupy(task_id, "n2")
+    reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
+    await eventually(lambda: net.calls["n2"] > 1, 20, "n1 has asked n2 more than once")
+    output = net.nodes["n2"].own.begin(task_id, 1)
+    output.write("stdout", b"late\n")
+    output.end()
+    net.world.end(task_id)
+    assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
+
+
+async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"true\n")
+    outbox = Outbox(net.nodes["n2"].own)
+    (batch,) = outbox.batches(outbox.watermark_ns(1) or 0)
+    request = pb.StoreLogsRequest(batch=batch.read())
+    with pytest.raises(Refused, match="n2 ran attempt 1"):
+        await net.nodes["n1"].control.store(request, 3)
+    assert not net.nodes["n1"].has_copy(task_id)
+    await net.nodes["n1"].control.store(request, 2)
+    assert net.nodes["n1"].has_copy(task_id)
+
+
+async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    own_id, next_id = net.world.submit(), net.world.submit()
+    for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
+        output = net.nodes["n3"].own.begin(task_id, 1)
+        output.write("stderr", text)
+        output.end()
+    net.catch_up = lambda: net.world.occupy(own_id, "n3")
+    await net.nodes["n3"].copier.flush()
+    assert not net.nodes["n1"].has_copy(next_id)
+    net.down.add("n3")
+    assert await net.nodes["n1"].read(own_id) == b"own\n"
+
+
+async def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_voter_is_down(
+    tmp_path: Path,
+) -> None:
+    for down in ("n1", "n2", "n3", "none"):
+        net = Net(tmp_path / down, "n1", "n2", "n3", "w7")
+        task_id = net.run("w7", b"why\n")
+        net.down.add(down)
+        await net.nodes["w7"].copier.replicate_to_quorum()
+        assert sum(node.has_copy(task_id) for node in net.nodes.values()) == 2
+
+
+async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"why\n")
+    async with copying(net.nodes["n2"]):
+        with no_free_descriptor():
+            await net.nodes["n2"].copier.flush()
+        assert not net.calls.total()
+        await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")
+
+
+@pytest.mark.steady_time
+async def test_a_node_that_does_not_answer_is_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs_module, "FIRST_RESPONSE_S", 0.01)
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"why\n")
+    await net.nodes["n2"].copier.flush()
+    net.frozen.add("n2")
+    assert await net.nodes["n1"].read(task_id) == b"why\n"
+    net.world.lose("n2")
+    calls = net.calls["n2"]
+    assert await net.nodes["n1"].read(task_id) == b"why\n"
+    assert net.calls["n2"] == calls, "a node that is known to be down is asked last"
+
+
+async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    task_id = net.run("n2", b"not copied\n")
+    net.down.add("n2")
+    with pytest.raises(PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which") as caught:
+        await net.nodes["n1"].read(task_id)
+    assert caught.value.try_.startswith("raftctl node start n2;")
+    net.remove("n2")
+    with pytest.raises(LogsGone, match="no node has the output") as gone:
+        await net.nodes["n1"].read(task_id)
+    assert gone.value.try_ == f"raftctl task info t{task_id}"
+
+
+async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    ended, running = net.run("n2", b"not copied\n"), net.world.submit()
+    net.world.occupy(running, "n2")
+    net.down.add("n2")
+    net.world.state.removed_stores |= {2}
+    for task_id, problem in ((ended, "no node has the output"), (running, "n2 was removed")):
+        with pytest.raises(LogsGone, match=problem):
+            await net.nodes["n1"].read(task_id)
+
+
+async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    leaving, voters = net.nodes["n2"], ("n5", "n4", "n3")
+    copied, own = net.run("n1", b"copied\n"), net.run("n2", b"own\n")
+    await net.nodes["n1"].copier.flush()
+    net.remove("n1")
+    assert await leaving.hand_over(*voters) == 2
+    net.catch_up = lambda: net.world.do(SetDeparting("n2", True))
+    net.down |= {"n4", "n3"}
+    assert await leaving.hand_over(*voters) == 2
+    net.down.remove("n4")
+    net.calls.clear()
+    assert await leaving.hand_over(*voters) == await leaving.hand_over(*voters) == 0
+    assert net.calls == {"n4": 1}
+    net.remove("n2")
+    assert [await net.nodes["n5"].read(one) for one in (copied, own)] == [b"copied\n", b"own\n"]
+
+
+async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    running, pending = net.world.submit(), net.world.submit()
+    net.world.occupy(running, "n3")
+    for task_id in (running, pending):
+        output = net.nodes["n2"].own.begin(task_id, 1)
+        output.write("stderr", b"forged\n")
+        output.end()
+    net.world.do(SetDeparting("n2", True))
+    await net.nodes["n2"].hand_over("n1", "n3")
+    assert not list(net.nodes["n1"].copies.outputs())
+
+
+async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:
+    net = Net(tmp_path, "n1", "n2", "n3")
+    tasks = [net.run("n2", b"why\n") for _ in range(4)]
+    net.world.do(SetDeparting("n2", True))
+    assert await net.nodes["n2"].hand_over("n1", "n3") == 1
+    assert list(filter(net.nodes["n1"].has_copy, tasks)) == tasks[1:]
+
+
+def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:
+    world = SchedulerWorld(["n1"])
+    world.occupy(task_id := world.submit(), "n1")
+    world.apply(SetDeparting("n1", True), CountLackingOutput("n1", 5, 0))
+    world.end(task_id, started_at_ms=world.now_ms)
+    world.do(CountLackingOutput("n1", 0, 5))
+    assert world.state.thaw(world.state.freeze()).lacking_output == {"n1": 1}
+    world.do(CountLackingOutput("n1", 0, 1))
+    assert world.state.lacking_output == {"n1": 0}
+    world.apply(SetDeparting("n1", False), CountLackingOutput("n1", 5, 0))
+    assert not world.state.lacking_output

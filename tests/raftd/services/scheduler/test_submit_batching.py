@@ -1,0 +1,134 @@
+"""The leader merges similar submissions. Clients see no difference."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftd.codec.api import decode_submission
+from raftd.codec.entries import decode_batch
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import local_context
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import SetSettings, Submit
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.services.scheduler.submissions import SubmissionHandler
+from tests.raftd.services.members import ServedMember, served_cluster
+from tests.raftd.services.scheduler.test_service import ready, submit
+
+
+def later(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
+    return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
+
+
+def logged(leader: ServedMember) -> list[list[str]]:
+    """Return the request ids of each Submit in the log."""
+    entries = [one for one in leader.member.node.last_entries(100) if one.index > 1 and one.data]
+    commands = [command for entry in entries for command in decode_batch(entry.data).commands]
+    return [
+        [one.request_id for one in command.requests] for command in commands if isinstance(command, Submit)
+    ]
+
+
+def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
+    return [one.refusal.code or one.accepted.task_id + " again" * one.accepted.duplicate for one in replies]
+
+
+async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None:
+    large = bytes(INLINE_PAYLOAD_BYTES + 1)
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        a, b, c, d = later("a", "1"), later("b", "2"), later("c", "3", payload=large), later("d", "4")
+        assert outcomes(await submit(leader, a)) == ["t1"]
+        huge = later("huge", "1", payload=bytes(300_000))
+        replies = await submit(leader, b, later("bad", "bad"), a, huge, later("a", "9"), c, b)
+        assert outcomes(replies) == [
+            "t2", "invalid_arguments", "t1 again", "payload_too_large", "request_id_conflict", "t3", "t2 again",
+        ]  # fmt: skip
+        assert outcomes(await submit(leader, c)) == ["t3 again"]
+        assert logged(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
+            "nothing that was refused is in the log"
+        )
+        specs = [task.spec for task in leader.member.state.tasks.values()]
+        assert [(one.args, bool(one.payload_ref)) for one in specs] == [
+            (("1",), False), (("2",), False), (("3",), True),
+        ]  # fmt: skip
+
+        await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
+        e, f = later("e", "5"), later("f", "6")
+        assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
+        before = logged(leader)
+        assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
+        assert logged(leader) == before
+        await executor.detach()
+
+
+async def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        wanted = [later(f"r{number}", str(number)) for number in range(502)]
+        stream = leader.stub.Run()
+        for number, part in enumerate((wanted[:500], wanted[500:501], wanted[501:]), 1):
+            await stream.write(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=part)))
+        answers: dict[int, pb.SubmitResponse] = {}
+        while len(answers) < 3:
+            response = await stream.read()
+            assert isinstance(response, pb.RunResponse)
+            answers |= {answer.number: answer for answer in response.answers}
+        stream.cancel()
+        replies = [reply for number in (1, 2, 3) for reply in answers[number].replies]
+        assert outcomes(replies) == [f"t{number + 1}" for number in range(502)]
+        await executor.detach()
+
+
+def test_the_digest_does_not_depend_on_the_submission_before() -> None:
+    common = {
+        "env": {"A": "", SURROUNDINGS_VARIABLE: "key"},
+        "files": {SURROUNDINGS: "ab" * 32},
+        "program": "p",
+    }
+    for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:
+        message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # by name
+        found = decode_submission(message, 0)
+        assert (found.spec.args, found.spec.payload, found.spec.program) == (args, payload, "p")
+        assert found.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
+    assert (
+        request_digest(TaskSpec("shell", ("1", "2"), env=(("A", ""),))).hex()
+        == "61d2675025f706a4d5e5fd38bd60c110"
+    )
+
+
+async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def with_a_bug(state: State, kind: str) -> None:
+        if kind == "bug":
+            raise ZeroDivisionError
+
+    monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", with_a_bug)
+    async with served_cluster(tmp_path, 1) as served:
+        leader, executor = await ready(served)
+        submissions, has_arrived = SubmissionHandler(leader.serving), asyncio.Event()
+        propose = leader.serving.node.propose
+
+        async def slowly(*args: Any, **options: Any) -> Any:
+            has_arrived.set()
+            await asyncio.Event().wait()
+
+        vars(leader.serving.node)["propose"] = slowly
+        first = asyncio.create_task(
+            submissions.submit(pb.SubmitRequest(submissions=[later("a")]), local_context())
+        )
+        await has_arrived.wait()
+        vars(leader.serving.node)["propose"] = propose
+        second = pb.SubmitRequest(submissions=[pb.Submission(kind="bug", request_id="a")])
+        with pytest.raises(ZeroDivisionError):
+            await submissions.submit(second, local_context())
+        first.cancel()
+        assert logged(leader) == []
+        await executor.detach()

@@ -1,0 +1,342 @@
+"""Complete servers for tests: the real host, interceptors and forwarder, with a fake node whose role the test sets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from msgspec.structs import replace
+
+from raftd.errors import RaftdError
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.raft_node import RaftNode
+from raftd.pb import blobs_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.admin_pb2_grpc import AdminServicer
+from raftd.pb.blobs_pb2_grpc import BlobsServicer
+from raftd.pb.consensus_pb2_grpc import ConsensusServicer
+from raftd.pb.scheduler_pb2_grpc import SchedulerServicer
+from raftd.rpc.authorization import CredentialVerifier
+from raftd.rpc.grpc_status import local_context, remaining_s, rpc_handler
+from raftd.rpc.server import RpcServer, Services
+from raftd.security.tls import cluster_name
+from raftd.services.forwarding import Forwarder
+from raftd.storage.start_history import StartHistory
+from raftd.transport.channels import LocalNode, RemoteNode, open_channel
+from raftd.transport.peer_client import PeerClient
+from tests.raftd.transport.partitions import OwnFaults
+from tests.support import free_port
+from tests.support.certificates import TOKEN, member_node, signer_of
+from tests.verification.sim.disk import SimulatedDisk
+
+CLUSTER = 0xC1
+Context = grpc.aio.ServicerContext[Any, Any]
+
+
+def no_starts(disk: SimulatedDisk | None = None) -> StartHistory:
+    """Return the starts of a new data directory on a simulated disk."""
+    disk = disk or SimulatedDisk()
+    disk.mkdir("/data")
+    return StartHistory(disk, "/data", 0)
+
+
+class FakeStores:
+    """The store ids of members and of removed nodes, as the test sets them.
+
+    It has what the services use of ``MemberDirectory`` and of the state.
+    """
+
+    def __init__(self, members: Mapping[str, int] | None = None, removed: Collection[int] = ()) -> None:
+        self.members = {"n1": 1, "n2": 2, "n3": 3} if members is None else dict(members)
+        self.removed = set(removed)
+        self.incarnations: dict[int, int] = {}
+        self.others: dict[int, RemoteNode] = {}
+
+    def remote(self, store_id: int) -> RemoteNode | None:
+        return self.others.get(store_id)
+
+    def name_of(self, store_id: int) -> str:
+        return next((name for name, store in self.members.items() if store == store_id), "")
+
+    def store_of(self, name: str) -> int:
+        return self.members.get(name, 0)
+
+    def is_removed(self, store_id: int) -> bool:
+        return store_id in self.removed
+
+    @property
+    def nodes(self) -> dict[str, SimpleNamespace]:
+        """The registered incarnations, by name. Store 1 has the name n1."""
+        return {
+            f"n{store_id}": SimpleNamespace(store_id=store_id, incarnation=incarnation)
+            for store_id, incarnation in self.incarnations.items()
+        }
+
+    @property
+    def removed_stores(self) -> frozenset[int]:
+        return frozenset(self.removed)
+
+    def remotes(self) -> Sequence[RemoteNode]:
+        return [RemoteNode(name, store_id, "nowhere:1") for name, store_id in self.members.items()]
+
+
+class FakeNode:
+    """A node that leads or knows the leader, as set by the test."""
+
+    def __init__(self) -> None:
+        self.is_leader = False
+        self.leader = 0
+        self._changed = asyncio.Event()
+        self.confirm_read: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
+
+    async def read_barrier(self, *, timeout: float) -> int:
+        await self.confirm_read()
+        return 0
+
+    def follow(self, leader: int, *, leads: bool = False) -> None:
+        """Set the leader that this node knows (0: none), and whether this node serves as the leader."""
+        self.leader, self.is_leader = leader, leads
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    @property
+    def leader_known(self) -> bool:
+        return self.leader != 0
+
+    async def leader_changed(self) -> None:
+        await self._changed.wait()
+
+
+def empty_answers(name: str, servicer: type) -> Any:
+    """Return a class that answers each request of a service with an empty message, also each request of a stream."""
+
+    def handler(method: MethodDescriptor) -> Callable[..., Any]:
+        response = GetMessageClass(method.output_type)
+
+        async def answer(self: object, request: Any, context: Context) -> Message:
+            if method.client_streaming:
+                async for _ in request:
+                    pass
+            return response()
+
+        async def stream(self: object, request: Any, context: Context) -> AsyncIterator[Message]:
+            if not method.client_streaming:
+                yield response()
+                return
+            async for _ in request:
+                yield response()
+
+        return stream if method.server_streaming else answer
+
+    service = descriptor_pool.Default().FindServiceByName(f"raftd.v1.{name}")
+    return type(f"Empty{name}", (servicer,), {method.name: handler(method) for method in service.methods})
+
+
+class FakeScheduler(empty_answers("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # made at runtime
+    """Answers through the forwarder, like the real service; on the leader, ``fail`` can raise an error instead."""
+
+    def __init__(self, name: str, forwarder: Forwarder) -> None:
+        self._name = name
+        self._forwarder = forwarder
+        self.fail: Callable[[], Exception | None] = lambda: None
+        self.hold = asyncio.Event()
+        self.hold.set()
+        self.answered = 0
+        self.remaining_s = 0.0
+
+    async def _answer(self, context: Context) -> None:
+        self.remaining_s = remaining_s(context)
+        await self.hold.wait()
+        if (error := self.fail()) is not None:
+            raise error
+        self.answered += 1
+
+    @rpc_handler
+    async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
+        async def local() -> pb.SubmitResponse:
+            await self._answer(context)
+            return pb.SubmitResponse(replies=[pb.SubmitReply(request_id=self._name)])
+
+        return await self._forwarder.leader_or_forward(request, context, local)
+
+    @rpc_handler
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
+        async def local() -> pb.StatusResponse:
+            await self._answer(context)
+            return pb.StatusResponse(read=pb.ReadInfo(answered_by=self._name))
+
+        return await self._forwarder.leader_or_forward(request, context, local, idempotent=True)
+
+    @rpc_handler
+    async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
+        yield pb.WatchResponse(next_index=1)
+        await self.hold.wait()
+        if (error := self.fail()) is not None:
+            raise error
+        yield pb.WatchResponse(next_index=2)
+
+    @rpc_handler
+    async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
+        await self._forwarder.read_barrier(context)
+        return pb.GetResponse(read=pb.ReadInfo(answered_by=self._name))
+
+
+FakeAdmin = empty_answers("Admin", AdminServicer)
+FakeConsensus = empty_answers("Consensus", ConsensusServicer)
+
+
+class FakeBlobs(empty_answers("Blobs", BlobsServicer)):  # type: ignore[misc]  # made at runtime
+    """Counts the messages in which a client uploads a blob."""
+
+    def __init__(self) -> None:
+        self.frame_count = 0
+
+    async def Put(
+        self, request_iterator: AsyncIterator[blobs_pb2.PutRequest], context: Context
+    ) -> AsyncIterator[blobs_pb2.PutResponse]:
+        async for _ in request_iterator:
+            self.frame_count += 1
+        yield blobs_pb2.PutResponse()
+
+
+@dataclass
+class Host:
+    """A node of a test with its server."""
+
+    local: LocalNode
+    node: FakeNode
+    faults: OwnFaults
+    caller: PeerClient
+    forwarder: Forwarder
+    scheduler: FakeScheduler
+    blobs: FakeBlobs
+    stores: FakeStores
+    server: RpcServer
+    others: dict[int, RemoteNode] = field(default_factory=dict)
+
+    @property
+    def address(self) -> str:
+        """The address on which the server listens."""
+        return self.local.address
+
+    @property
+    def remote(self) -> RemoteNode:
+        """The name, store id and address under which other nodes connect to this one."""
+        return RemoteNode(self.local.name, self.local.store_id, self.address)
+
+
+def make_host(
+    path: Path,
+    number: int = 1,
+    *,
+    local: LocalNode | None = None,
+    listen: str = "",
+    consensus: ConsensusServicer | None = None,
+    admin: AdminServicer | None = None,
+    scheduler: type[FakeScheduler] = FakeScheduler,
+    blobs: Callable[[LocalNode, Forwarder, PeerClient, dict[int, RemoteNode]], BlobsServicer] | None = None,
+    callers: CredentialVerifier | None = None,
+) -> Host:
+    """Create ``local``, or node ``n<number>`` with that store id. Its ports are bound, but it is not started."""
+    local = replace(
+        local or member_node(CLUSTER, number, f"n{number}"), address=listen or f"127.0.0.1:{free_port()}"
+    )
+    path.mkdir(exist_ok=True)
+    faults = OwnFaults(local.name, path / f"faults-{local.name}.json")
+    caller = PeerClient(local, faults)
+    node = FakeNode()
+    stores = FakeStores()
+    others = stores.others
+    forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), caller)
+    served_scheduler = scheduler(local.name, forwarder)
+    node.confirm_read = lambda: served_scheduler._answer(local_context())
+    fake_blobs = FakeBlobs()
+    served_blobs = fake_blobs if blobs is None else blobs(local, forwarder, caller, others)
+    services = Services(
+        served_scheduler,
+        admin or FakeAdmin(),
+        served_blobs,
+        stores,
+        callers or CredentialVerifier(),
+        consensus or FakeConsensus(),
+    )
+    server = RpcServer(local.address, local, faults, node, services)
+    return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)
+
+
+@asynccontextmanager
+async def serving(*hosts: Host) -> AsyncIterator[None]:
+    """Start the hosts, tell them each other's addresses, and stop them at the end."""
+    for host in hosts:
+        host.others.update({other.local.store_id: other.remote for other in hosts if other is not host})
+        await host.server.start()
+    try:
+        yield
+    finally:
+        for host in hosts:
+            await host.caller.close()
+            await host.server.stop(0)
+
+
+def channel_to(
+    address: str, token: str = TOKEN, cluster_id: int = CLUSTER, name: str = ""
+) -> grpc.aio.Channel:
+    """Open the channel of a client to a member. Unless ``token`` is empty, each call contains it.
+
+    Args:
+        name: to reach a worker, the name in its certificate.
+    """
+    credentials = grpc.ssl_channel_credentials(signer_of(cluster_id).certificate)
+    options = [
+        ("grpc.ssl_target_name_override", name or cluster_name(cluster_id)),
+        ("grpc.use_local_subchannel_pool", 1),
+    ]
+    channel = grpc.aio.secure_channel(address, credentials, options)
+    # Do not use gRPC's call credentials. One of its threads needs the GIL for them, and a server in the same process
+    # can wait for this thread in `stop` without releasing the GIL.
+    for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream") if token else ():
+        setattr(channel, kind, partial(_method_with_token, token, getattr(channel, kind)))
+    return channel
+
+
+def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **named: Any) -> Callable[..., Any]:
+    """Make a method of a stub that adds the token to each call that has none of its own."""
+    method = make(*args, **named)
+
+    def call(*request: Any, metadata: Sequence[tuple[str, str]] | None = None, **options: Any) -> Any:
+        pairs = {"authorization": f"Bearer {token}", **dict(metadata or ())}
+        return method(*request, metadata=tuple(pairs.items()), **options)
+
+    return call
+
+
+def channel_of(node: LocalNode, address: str) -> grpc.aio.Channel:
+    """Open the channel of a node to a member. Each call needs ``rpc_metadata``."""
+    return open_channel(address, node.tls)
+
+
+async def failure_of(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[str, str]]:
+    """Return the status of a call that must fail, and this project's part of its trailing metadata."""
+    try:
+        answer = await call
+    except grpc.aio.AioRpcError as error:
+        pairs = {str(key): str(value) for key, value in error.trailing_metadata() or ()}
+        return error.code(), {key: value for key, value in pairs.items() if key.startswith("raftd-")}
+    raise AssertionError(f"the call did not fail: {answer}")
+
+
+def once(error: RaftdError) -> Callable[[], Exception | None]:
+    """Return a function for `FakeScheduler.fail` that makes only the first call fail."""
+    left = [error]
+    return lambda: left.pop() if left else None

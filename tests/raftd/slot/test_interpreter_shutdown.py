@@ -1,0 +1,53 @@
+"""An idle interpreter that is ended runs its exit handlers and flushes its files, for a limited time."""
+
+from pathlib import Path
+
+import pytest
+
+from raftd.slot.interpreter_pool import MAX_IDLE
+from raftd.slot.syscalls import is_running, process_id
+from tests.raftd.executor.fakes import WAIT_S
+from tests.raftd.slot.test_resource_requests import PID, Node, function, program
+from tests.support import eventually
+
+pytestmark = pytest.mark.ci
+
+OPEN = """
+import atexit, os, subprocess, sys, time
+sys.kept = open({path!r}, "w")
+atexit.register(print, subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=sys.kept)
+"""
+HANG = "import atexit, time; atexit.register(time.sleep, 600)"
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("cause", ["shutdown", "gpu", "count"])
+async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool) -> None:
+    path = tmp_path / "written"
+    gpus = ("0",) if cause == "gpu" else ()
+    async with Node(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
+        await node.result(function(HANG if hangs else OPEN.format(path=str(path))), program="a", gpus=gpus)
+        process = process_id(await node.result(PID, program="a", gpus=gpus))
+        assert not node.executor.end_interpreters("other")
+        if cause == "shutdown":
+            assert node.executor.end_interpreters("a")
+        elif cause == "gpu":
+            await node.result(program("print(1)"), gpus=gpus, slot=1)
+            assert not is_running(process)
+        else:
+            for number in range(MAX_IDLE + 1):
+                await node.result(PID, program=f"p{number}")
+        await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to end")
+        assert not node.executor.end_interpreters("a")
+        if not hangs:
+            assert not is_running(process_id(int(path.read_text())))
+
+
+async def test_the_slot_goes_on_while_an_interpreter_exits(tmp_path: Path) -> None:
+    began = tmp_path / "began"
+    async with Node(tmp_path, stop_grace_ms=600_000) as node:
+        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
+        node.executor.end_interpreters("a")
+        await eventually(began.exists, WAIT_S, "the first exit handler")
+        await node.result(PID, program="b")
+        assert node.executor.end_interpreters("a")

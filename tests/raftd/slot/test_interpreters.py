@@ -1,0 +1,392 @@
+"""Each program gets interpreters of its own: what its tasks see, what they never see, and when an interpreter ends."""
+
+import asyncio
+import os
+import random
+import resource
+import signal
+import subprocess
+import sys
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import cloudpickle
+import pytest
+from msgspec.structs import replace
+
+from raftd.base import capacity
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.slot import interpreter_pool as kept
+from raftd.slot import syscalls
+from raftd.slot.frames import RunRequest
+from raftd.slot.launch import Launch, ThreadBudget
+from raftd.tasks.context import TaskContext
+from raftd.tasks.surroundings import MainProgram, Surroundings
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment
+from tests.raftd.executor.test_slot_pool import interpreters, slot_pid
+from tests.raftd.slot.test_python import call, rig
+from tests.raftd.slot.test_runtime_env import sent
+from tests.support import eventually
+
+
+async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
+    """Run a function for a program, and return its value."""
+    end = await one.run(replace(task, program=program))
+    assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+    assert isinstance(end.result, bytes)
+    return cloudpickle.loads(end.result)
+
+
+def disturbs() -> int:
+    """Change everything that a process remembers."""
+    import json
+    import locale
+
+    random.seed(0)
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+    os.umask(0o777)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200))
+    locale.setlocale(locale.LC_NUMERIC, "C")
+    json.dumps = lambda *_, **__: "changed"
+    sys.setrecursionlimit(100)
+    sys.path.insert(0, "/nowhere")
+    return os.getpid()
+
+
+def looks() -> dict[str, Any]:
+    """Return what ``disturbs`` changes."""
+    import json
+
+    return {
+        "random": random.random(),
+        "status": subprocess.run(["false"], check=False).returncode,
+        "interrupt": signal.getsignal(signal.SIGINT) is signal.default_int_handler,
+        "blocked": signal.pthread_sigmask(signal.SIG_BLOCK, ()),
+        "umask": os.umask(0o022),
+        "files": resource.getrlimit(resource.RLIMIT_NOFILE),
+        "json": json.dumps(1),
+        "recursion": sys.getrecursionlimit(),
+        "path": "/nowhere" in sys.path,
+    }
+
+
+async def test_a_program_sees_nothing_of_another_one(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
+        before = await result(one, call(1, looks), "first")
+        await result(one, call(2, disturbs), "second")
+        after = await result(one, call(3, looks), "third")
+        assert before.pop("random") != after.pop("random")
+        assert before == after
+        assert (after["status"], after["interrupt"], after["json"]) == (1, True, "1")
+        await result(one, call(4, disturbs), "second")
+        end = await one.run(assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?"))
+        assert isinstance(end.result, bytes)
+        umask, files, status = end.result.split()
+        assert (int(umask, 8), int(files), status) == (before["umask"], before["files"][0], b"1")
+
+
+async def test_programs_that_run_at_the_same_time_keep_their_interpreters(tmp_path: Path) -> None:
+    async with rig(tmp_path) as one:
+        pids = [await result(one, call(counter, os.getpid), f"{counter % 2}") for counter in range(1, 7)]
+        assert len(set(pids)) == 2
+        assert pids[::2] == [pids[0]] * 3
+
+
+async def test_functions_of_one_program_see_what_earlier_ones_have_left(tmp_path: Path) -> None:
+    def counts() -> int:
+        import json
+
+        found: Any = json
+        found.call_count = getattr(found, "call_count", 0) + 1
+        return int(found.call_count)
+
+    async with rig(tmp_path) as one:
+        assert [await result(one, call(counter, counts)) for counter in (1, 2)] == [1, 2]
+        assert await result(one, call(3, counts), "another") == 1
+
+
+async def test_functions_import_the_packages_of_their_program(tmp_path: Path) -> None:
+    """The program's environment has another version of a package that raftd also needs."""
+
+    def version() -> Any:
+        import msgspec
+
+        return msgspec.__version__, os.getpid()
+
+    packages = tmp_path / "packages"
+    packages.joinpath("msgspec").mkdir(parents=True)
+    packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'of the program'")
+    found = Surroundings(env=dict(os.environb), path=(str(packages), *sys.path))
+    async with rig(tmp_path) as one:
+        results = [await result(one, sent(one, call(counter, version), found)) for counter in (1, 2)]
+        assert results == [("of the program", results[0][1])] * 2
+
+
+async def test_tasks_without_a_program_see_nothing_of_each_other(tmp_path: Path) -> None:
+    async with rig(tmp_path) as one:
+        assert await result(one, call(1, os.getpid), "") != await result(one, call(2, os.getpid), "")
+
+
+@pytest.fixture
+def program() -> Iterator[subprocess.Popen[bytes]]:
+    """Return a process that stands for the program of a user."""
+    with subprocess.Popen(["sleep", "1000"]) as process:
+        yield process
+        process.kill()
+
+
+async def test_interpreter_ends_soon_after_its_program(
+    tmp_path: Path, program: subprocess.Popen[bytes]
+) -> None:
+    async with rig(tmp_path) as one:
+        task = sent(one, call(1, os.getpid), Surroundings(env=dict(os.environb)))
+        pid = await result(one, task, f"name.{program.pid}")
+        assert interpreters(one) == {pid}
+        program.kill()
+        await eventually(lambda: not interpreters(one), WAIT_S, "the interpreter to end")
+
+
+async def test_a_slot_keeps_only_some_idle_interpreters(tmp_path: Path) -> None:
+    async with rig(tmp_path) as one:
+        count = kept.MAX_IDLE + 2
+        pids = [await result(one, call(number, os.getpid), f"{number}") for number in range(1, count + 1)]
+        await eventually(lambda: len(interpreters(one)) <= kept.MAX_IDLE, WAIT_S, "the oldest to end")
+        assert interpreters(one) <= set(pids[1:])
+
+
+def words_of_program(seed: str, options: tuple[str, ...]) -> str:
+    """Return the first part of what ``words`` returns, as a program with these options prints it."""
+    code = "import sys; print((hash('ant'), __debug__, tuple(sys.warnoptions)))"
+    own = [one for one in options if one != "-I"]  # with this option, Python ignores the hash seed
+    env = {**os.environ, "PYTHONHASHSEED": seed or "0"}
+    command = [sys.executable, *own, "-c", code]
+    return subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def words() -> tuple[int, bool, tuple[str, ...], str | None]:
+    return hash("ant"), __debug__, tuple(sys.warnoptions), os.environ.get("PYTHONHASHSEED")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("seed", "options"), [("", ()), ("0", ()), ("7", ()), ("", ("-O", "-Werror")), ("", ("-I",))]
+)
+async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
+    tmp_path: Path, seed: str, options: tuple[str, ...]
+) -> None:
+    env = {name: value for name, value in os.environb.items() if name != b"PYTHONHASHSEED"}
+    if seed:
+        env[b"PYTHONHASHSEED"] = seed.encode()
+    main = MainProgram(options=options, hash_seed=seed)
+    async with rig(tmp_path, slots=2) as one:
+        task = sent(one, call(1, words), Surroundings(env=env, main=main))
+        first = await result(one, task)
+        second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
+    assert first == second
+    assert str(first[:3]) == words_of_program(seed, options)
+    assert first[3] == (seed or None)
+
+
+async def test_functions_start_programs_with_the_interpreter_of_their_program(tmp_path: Path) -> None:
+    def looks() -> tuple[str, bool]:
+        return sys.executable, sys.dont_write_bytecode
+
+    own = tmp_path / "python"
+    own.symlink_to(sys.executable)
+    async with rig(tmp_path) as one:
+        main = MainProgram(executable=str(own), options=("-B",))
+        task = sent(one, call(1, looks), Surroundings(env=dict(os.environb), main=main))
+        assert await result(one, task) == (str(own), True)
+
+
+async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> None:
+    """Its environment has another raftd, a package with a name of the standard library, and no pytest."""
+
+    def looks() -> tuple[str, list[str], bool, bool, str]:
+        import colorsys
+        import importlib.util
+
+        has_pytest = importlib.util.find_spec("pytest") is not None
+        return sys.prefix, sys.path, has_pytest, hasattr(colorsys, "rgb_to_hsv"), vars(sys)["started_with"]
+
+    prefix = tmp_path / "other env"
+    venv.create(prefix, symlinks=True)
+    [packages] = prefix.glob("lib/*/site-packages")
+    (packages / "raftd.py").write_text("raise ImportError('another version')")
+    (packages / "colorsys.py").touch()
+    (packages / "start.pth").write_text("import os, sys; sys.started_with = os.environ.get('WORD')")
+    python = str(prefix / "bin" / "python")
+    command = (python, "-Pc", "import sys; print(*sys.path, sep='\\n')")
+    path = await asyncio.to_thread(lambda: subprocess.check_output(command, env={}, text=True))
+    found = Surroundings(
+        env={b"WORD": b"of the program"},
+        path=(str(tmp_path), *path.splitlines()),
+        main=MainProgram(executable=python),
+    )
+    async with rig(tmp_path) as one:
+        seen = await result(one, sent(one, call(1, looks), found))
+    assert seen == (str(prefix), list(found.path), False, True, "of the program")
+
+
+@pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
+async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path, start: str) -> None:
+    def locate() -> list[str | None]:
+        return [__import__(name).__file__ for name in ("raftd", "raftctl")]
+
+    packages = tmp_path / "packages"
+    packages.mkdir()
+    for name in ("raftd", "raftctl"):
+        (packages / f"{name}.py").touch()
+    venv.create(tmp_path / "env", symlinks=True)
+    main = {
+        "fork": MainProgram(),
+        "spawn": MainProgram(options=("-O",)),
+        "other environment": MainProgram(executable=str(tmp_path / "env/bin/python")),
+    }[start]
+    found = Surroundings(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
+    async with rig(tmp_path) as node:
+        assert await result(node, sent(node, call(1, locate), found)) == locate()
+
+
+@pytest.mark.parametrize("kind", ["python", "shell"])
+async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
+    tmp_path: Path, kind: str
+) -> None:
+    def looks() -> str:
+        return f"{os.umask(0):04o} {resource.getrlimit(resource.RLIMIT_NOFILE)[0]}"
+
+    limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
+    found = Surroundings(env=dict(os.environb), umask=0o027, limits=limits)
+    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
+        if kind == "python":
+            assert await result(one, sent(one, call(1, looks), found)) == "0027 321"
+            usual = Surroundings(env=dict(os.environb), umask=0o022)
+            assert (await result(one, sent(one, call(2, looks), usual))).startswith("0022")
+        else:
+            program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
+            end = await one.run(sent(one, program, found))
+            assert end.result == b"0027 321\n", end.reason
+
+
+@pytest.mark.parametrize(
+    ("cores", "slots_on_machine", "slots_of_task", "threads"),
+    [(2, 6, 1, 1), (2, 6, 6, 2), (12, 6, 1, 2), (12, 6, 3, 6), (8, 5, 1, 1), (8, 5, 2, 3), (4, 0, 1, 4)],
+)
+def test_the_cores_are_divided_among_the_slots_of_all_nodes(
+    monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, slots_of_task: int, threads: int
+) -> None:
+    monkeypatch.setattr(capacity, "cores", lambda: cores)
+    monkeypatch.setattr(syscalls, "count_slots", lambda: slots_on_machine)
+    assert ThreadBudget().threads_for(slots_of_task) == threads
+
+
+@pytest.mark.parametrize(
+    ("variables", "threads"), [({}, "2"), ({"OMP_NUM_THREADS": "5"}, "5"), ({"MKL_NUM_THREADS": "5"}, None)]
+)
+def test_numeric_libraries_get_a_number_of_threads_unless_the_user_has_chosen_one(
+    variables: dict[str, str], threads: str | None
+) -> None:
+    request = RunRequest(1, 1, "1.1", "shell", ("true",), b"", variables, None, 0, 0, 0)
+    env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), {}, threads=2).env
+    assert env.get(b"OMP_NUM_THREADS") == (threads and threads.encode())
+
+
+def name_of(pid: int) -> str:
+    """Return the short name of a process, as ps shows it."""
+    return Path(f"/proc/{pid}/comm").read_text().strip()
+
+
+async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
+    async with Rig(tmp_path / "one", slots=2) as one, Rig(tmp_path / "two") as two:
+        for pid in (slot_pid(one, 0), slot_pid(one, 1), slot_pid(two)):
+            assert name_of(pid) == syscalls.SLOT_NAME
+        assert syscalls.count_slots() >= 3
+
+
+REAPED = """import os, signal, sys
+from raftd.slot.children import ChildReaper
+children = ChildReaper(os.getppid())
+if sys.argv[1] == "ignored":
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})
+if sys.argv[1] == "reaped":
+    os.waitpid(pid, 0)
+while not children.has_exited(pid):
+    children.wait([], 10)
+print(children.pop_status(pid))"""
+
+
+@pytest.mark.parametrize(("how", "status"), [("normal", "768"), ("reaped", "None"), ("ignored", "None")])
+def test_a_child_that_something_else_has_reaped_counts_as_ended(how: str, status: str) -> None:
+    command = [sys.executable, "-c", REAPED, how]
+    assert subprocess.check_output(command, text=True, timeout=WAIT_S).strip() == status
+
+
+async def test_all_processes_of_a_node_use_the_same_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
+    syscalls.exclude_suspend()
+    for options in ((), ("-O",)):  # with an option, the interpreter is started anew
+        async with rig(tmp_path / str(len(options))) as one:
+            main = MainProgram(options=options)
+            task = sent(
+                one, call(1, syscalls.includes_suspend), Surroundings(env=dict(os.environb), main=main)
+            )
+            assert await result(one, task) is False
+
+
+@pytest.mark.ci
+async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_path: Path) -> None:
+    def multiplies() -> tuple[float, int]:
+        import numpy
+
+        matrix = numpy.full((500, 500), 2.0)
+        return float((matrix @ matrix).sum()), len(os.listdir("/proc/self/task"))
+
+    found = Surroundings(env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"})
+    async with rig(tmp_path, slots=2) as one:
+        results: list[Any] = []
+        for start in (1, 3, 5):
+            calls = [sent(one, call(start + slot, multiplies), found) for slot in (0, 1)]
+            calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
+            results += await asyncio.gather(
+                result(one, calls[0], "first"), result(one, calls[1], f"second {start}")
+            )
+        assert results == [(500_000_000.0, 2)] * 6
+
+
+async def test_functions_have_the_time_zone_of_their_program(tmp_path: Path) -> None:
+    def hour() -> int:
+        import time
+
+        return time.localtime(0).tm_hour
+
+    async with rig(tmp_path) as one:
+        for counter, (zone, wanted) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
+            found = Surroundings(env=dict(os.environb) | {b"TZ": zone})
+            assert await result(one, sent(one, call(counter, hour), found)) == wanted
+
+
+async def test_a_program_that_leaves_its_output_unblocking_does_not_shorten_that_of_the_next(
+    tmp_path: Path,
+) -> None:
+    code = "import os; os.set_blocking(1, False)"
+    async with Rig(tmp_path, output_limit_bytes=4_000_000) as one:
+        await one.run(assignment(1, "shell", sys.executable, "-S", "-c", code))
+        end = await one.run(assignment(2, "shell", sys.executable, "-S", "-c", "print('x' * 3_000_000)"))
+        assert (end.outcome, len(one.output(2))) == (AttemptOutcome.SUCCEEDED, 3_000_001)
+
+
+async def test_a_slot_keeps_one_idle_interpreter_if_memory_is_scarce(tmp_path: Path) -> None:
+    env = {**os.environ, "PYTHONPATH": str(Path(__file__).parent / "scarce")}
+    async with Rig(tmp_path, kinds=("python",), task_env=env) as one:
+        for counter in (1, 2, 3):
+            await result(one, call(counter, os.getpid), f"{counter}")
+        await eventually(lambda: len(interpreters(one)) == 1, WAIT_S, "the others to end")

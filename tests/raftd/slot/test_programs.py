@@ -1,0 +1,145 @@
+"""Programs on real slot processes: the processes that they leave, their environment variables, and their shell."""
+
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import cloudpickle
+from msgspec.structs import replace
+
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.file_names import SHELL_VARIABLE
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.slot.resource_limits import ResourceLimits
+from raftd.slot.syscalls import process_table
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.surroundings import Surroundings
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.slot.test_runtime_env import sent
+from tests.support import eventually
+
+FOR_EVER_MS = 600_000
+
+
+def leaving(counter: int, script: str, status: int = 0) -> Assignment:
+    """Return a program that ends at once. It leaves a process that runs the script when the program is gone."""
+    line = f"(while kill -0 $$ 2>/dev/null; do sleep 0.01; done; {script}) & exit {status}"
+    return assignment(counter, "shell", "sh", "-c", line)
+
+
+def function(counter: int, called: Callable[[], object]) -> Assignment:
+    return assignment(counter, "python", PYTHON_VERSION, payload=cloudpickle.dumps((called, (), {})))
+
+
+async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_path: Path) -> None:
+    script = "sleep 0.1; echo late | tee file"
+    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
+        await rig.run(assignment(1))  # its interpreter stays, and the slot must not wait for it
+        end = await rig.run(replace(leaving(2, script), outputs=("file",)))
+        assert (end.outcome, end.reason, end.result) == (AttemptOutcome.SUCCEEDED, "", b"late\n")
+        assert rig.store.kept[dict(end.output_files)["file"].digest] == b"late\n"
+        end = await rig.run(leaving(3, script, status=3))
+        assert (end.reason, rig.output(3)) == ("exit status 3", b"late\n")
+
+
+async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_short(tmp_path: Path) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, limits=ResourceLimits(processes=5)) as rig:
+
+        async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
+            rig.leader.start(leaving(counter, "exec sh -c 'echo $$; exec sleep 600'"))
+            await eventually(lambda: rig.find_running(token(counter)), WAIT_S, "the attempt")
+            pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the end of the program"))
+            cut()
+            end = await rig.leader.end_of(token(counter))
+            assert pid not in process_table()
+            assert f"(pid {pid})" in end.reason
+            assert f"(pid {pid})" in rig.output(counter, "stderr").decode()
+            return end.outcome
+
+        assert await outcome_after(1, lambda: rig.leader.stop(token(1))) is AttemptOutcome.CANCELLED
+        outcome = await outcome_after(2, lambda: rig.leader.stop(token(2), StopReason.TIMED_OUT))
+        assert outcome is AttemptOutcome.TIMED_OUT
+        outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
+        assert outcome is AttemptOutcome.FAILED
+        end = await rig.run(leaving(4, "for n in 1 2 3 4 5 6; do sleep 600 & done"))
+        assert (end.outcome, "task_processes" in end.reason) == (AttemptOutcome.FAILED, True)
+
+
+async def test_an_interrupted_program_does_not_wait_for_processes_that_ignore_it(tmp_path: Path) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
+        end = await rig.run(assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
+        assert (end.measured.exit_status, "(pid " in end.reason) == (128 + signal.SIGINT, True)
+
+
+async def test_pwd_names_the_directory_of_programs_and_functions(tmp_path: Path) -> None:
+    real, link = tmp_path / "real", tmp_path / "link"
+    real.mkdir()
+    link.symlink_to(real)
+    own = tmp_path / "node" / "work"
+    cases: list[tuple[Surroundings, Path]] = [
+        (Surroundings(cwd=str(real), env={b"PWD": bytes(link)}), link),
+        (Surroundings(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)}), real),
+        (Surroundings(cwd=str(real), env={b"PWD": b"/nowhere"}), real),
+        (Surroundings(env={b"PWD": bytes(real)}), own),
+        (Surroundings(with_node_env=True), own),
+    ]
+    async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
+        for number, (found, expected) in enumerate(cases, 1):
+            end = await rig.run(sent(rig, assignment(2 * number, "shell", "printenv", "PWD"), found))
+            assert isinstance(end.result, bytes)
+            of_program = Path(end.result.decode().strip())
+            end = await rig.run(sent(rig, function(2 * number + 1, lambda: os.environ["PWD"]), found))
+            for path in (of_program, Path(cloudpickle.loads(end.result))):
+                assert path.is_relative_to(own) if expected == own else path == expected
+
+
+async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_them(tmp_path: Path) -> None:
+    node = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/"}
+    submitted = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
+    async with Rig(tmp_path, task_env=node, slots=2) as rig:
+        task = assignment(1, "shell", "env", slot=1)
+        await rig.run(sent(rig, task, Surroundings(env=submitted, with_node_env=True)))
+        env = dict(line.partition("=")[::2] for line in rig.output(1).decode().splitlines())
+        assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
+        assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
+        assert (env["RAFTD_NODE"], env["RAFTD_SLOT"]) == ("n1", "1")
+
+        chosen = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
+        task = assignment(2, "shell", "printenv", *chosen)
+        task = sent(rig, task, Surroundings(env={k.encode(): v.encode() for k, v in chosen.items()}))
+        end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(chosen, "")}))
+        assert end.result == b"/a\n/b\n\n"
+
+
+async def test_what_a_python_program_prints_can_be_read_while_it_runs(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        code = "import signal; print('first'); signal.pause()"
+        rig.leader.start(assignment(1, "shell", sys.executable, "-S", "-c", code))
+        await eventually(lambda: rig.find_running(token(1)), WAIT_S, "the attempt")
+        await eventually(lambda: rig.output(1) == b"first\n", WAIT_S, "the first line")
+
+
+async def test_a_command_line_runs_in_the_shell_of_the_user_if_the_node_has_it(tmp_path: Path) -> None:
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    for name in ("sh", "bash", "env"):
+        (programs / name).symlink_to(str(shutil.which(name)))
+    (programs / "fish").symlink_to("bash")
+    (tmp_path / ".bashrc").write_text("echo from .bashrc")
+    async with Rig(tmp_path / "node") as rig:
+        for number, (shell, prefix, expected) in enumerate(
+            (
+                ("/elsewhere/bash", (), "bash"),
+                (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),
+                ("/elsewhere/zsh", (), "sh"),
+                (f"{programs}/fish", (), "sh"),
+                ("", (), "sh"),
+            ),
+            1,
+        ):
+            env = {SHELL_VARIABLE: shell, "PATH": str(programs), "HOME": str(tmp_path)}
+            end = await rig.run(assignment(number, "shell", *prefix, "sh", "-c", "echo ${0##*/}", env=env))
+            assert end.result == f"{expected}\n".encode()

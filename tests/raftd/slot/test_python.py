@@ -1,0 +1,192 @@
+"""Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions."""
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+from msgspec.structs import replace
+
+from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.file_names import STDIN
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef
+from raftd.slot.resource_limits import ResourceLimits
+from raftd.tasks.builtin import PYTHON_VERSION as VERSION
+from raftd.tasks.builtin import RemoteError
+from raftd.tasks.context import current_context
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.test_slot_pool import keeps_first_interpreter
+from tests.support import eventually
+
+
+def call(counter: int, function: Callable[..., Any], *args: Any, **named: Any) -> Assignment:
+    payload = cloudpickle.dumps((function, args, named))
+    return assignment(counter, "python", VERSION, payload=payload)
+
+
+def rig(directory: Path, **settings: Any) -> Rig:
+    return Rig(directory, kinds=("python", "noop"), task_env=dict(os.environ), **settings)
+
+
+def error_of(end: AttemptEnded) -> tuple[BaseException, str]:
+    assert end.outcome is AttemptOutcome.FAILED
+    assert isinstance(end.result, bytes)
+    error, text = cloudpickle.loads(end.result)
+    assert isinstance(error, BaseException)
+    return error, text
+
+
+async def test_a_function_gets_its_arguments_and_returns_its_value(tmp_path: Path) -> None:
+    factor = 3
+
+    def scale(value: int, *, by: int = factor) -> dict[str, int]:
+        return {"scaled": value * by * factor}
+
+    async with rig(tmp_path) as one:
+        end = await one.run(call(1, scale, 5))
+        assert isinstance(end.result, bytes)
+        assert cloudpickle.loads(end.result) == {"scaled": 45}
+        end = await one.run(call(2, scale, 5, by=1))
+        assert isinstance(end.result, bytes)
+        assert cloudpickle.loads(end.result) == {"scaled": 15}
+        end = await one.run(call(3, bytes, 100_000))
+        assert isinstance(end.result, BlobRef)
+        assert cloudpickle.loads(one.store.kept[end.result.digest]) == bytes(100_000)
+        assert keeps_first_interpreter(one)
+
+
+async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
+    async with rig(tmp_path) as one:
+        ref = await one.store.put(cloudpickle.dumps((len, ("x" * 1_000_000,), {})))
+        end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
+        assert isinstance(end.result, bytes)
+        assert cloudpickle.loads(end.result) == 1_000_000
+
+
+async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
+    async with rig(tmp_path, fetch_timeout_ms=2_000) as one:
+        ref = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
+        one.store.refusals = [PeerUnreachable("n2 is down"), NoLeader("nobody leads")]
+        end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
+        assert end.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
+        one.store.refusals = [PeerUnreachable("n2 is down")] * 100
+        end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
+        assert end.outcome is AttemptOutcome.NOT_STARTED, "so the task is queued again and keeps its retries"
+        assert end.reason == f"the input cannot be fetched: blob {ref.digest}: n2 is down"
+        one.store.refusals = [BlobNotFound("there is no such blob")]
+        error, _ = error_of(
+            await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
+        )
+        assert isinstance(error, OSError), "a retry would not help, so the caller gets the error"
+        assert "there is no such blob" in str(error)
+
+
+class Odd(Exception):
+    """Can be pickled, but not unpickled."""
+
+    def __init__(self, one: int, two: int) -> None:
+        super().__init__(f"{one} and {two}")
+
+
+async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
+    def divide(value: int) -> float:
+        return 1 / value
+
+    def odd() -> None:
+        raise Odd(1, 2)
+
+    def exits() -> None:
+        raise SystemExit(4)
+
+    def unpicklable() -> object:
+        return (number for number in range(3))
+
+    def holds_a_lock() -> None:
+        import threading
+
+        raise ValueError("with a lock", threading.Lock())
+
+    async with rig(tmp_path) as one:
+        end = await one.run(call(1, divide, 0))
+        error, text = error_of(end)
+        assert (type(error), str(error)) == (ZeroDivisionError, "division by zero")
+        assert end.reason == "ZeroDivisionError: division by zero"
+        assert "return 1 / value" in text or "in divide" in text
+        assert "pickled.py" not in text
+        assert one.output(1, "stderr").decode() == text
+        error, _ = error_of(await one.run(call(2, exits)))
+        assert isinstance(error, SystemExit)
+        error, text = error_of(await one.run(call(3, odd)))
+        assert isinstance(error, RemoteError)
+        assert error.name.endswith("Odd")
+        assert str(error).endswith("Odd: 1 and 2")
+        assert "1 and 2" in text
+        error, _ = error_of(await one.run(call(4, unpicklable)))
+        assert "pickle" in str(error)
+        error, _ = error_of(await one.run(call(5, holds_a_lock)))
+        assert isinstance(error, RemoteError)
+        assert "ValueError: ('with a lock'" in str(error)
+
+
+async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
+    async with rig(tmp_path) as one:
+        error, _ = error_of(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
+        assert isinstance(error, Exception)
+        end = await one.run(assignment(2, "python", "2.7", payload=b""))
+        assert end.reason.startswith("InvalidArguments: the function was pickled by Python 2.7")
+        assert end.result is None
+
+
+async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path) -> None:
+    async with rig(tmp_path) as node:
+        end = await node.run(assignment(1, "python", VERSION, payload=b"craftctl.newer\nfunction\n."))
+    assert end.outcome is AttemptOutcome.NOT_STARTED
+
+
+async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path) -> None:
+    def wait() -> None:
+        from time import sleep
+
+        context = current_context()
+        context.log("up")
+        # Write the log line before this report: the test stops the task when the report arrives.
+        context.progress(0.25, f"attempt {context.attempt}")
+        while not context.cancelled:
+            try:
+                sleep(0.01)
+            except Exception:
+                context.log("never")
+
+    async with rig(tmp_path, progress_ms=10) as one:
+        one.leader.start(call(1, wait))
+        await eventually(
+            lambda: [p.message for beat in one.leader.heartbeats for p in beat.progress],
+            WAIT_S,
+            "its progress",
+        )
+        one.leader.stop(token(1))
+        assert (await one.leader.end_of(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert one.output(1, "stderr") == b"up\n"
+    with pytest.raises(RuntimeError, match="no attempt"):
+        current_context()
+
+
+async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
+    def grow() -> None:
+        _kept = b"x" * (210 * 1024 * 1024)
+        signal.pause()
+
+    def burn() -> None:
+        while True:
+            sum(range(1000))
+
+    async with rig(tmp_path, limits=ResourceLimits(memory_bytes=200 * 1024 * 1024, cpu_ms=500)) as one:
+        end = await one.run(call(1, grow))
+        assert end.reason.endswith("bytes of memory (task_memory_bytes)")
+        end = await one.run(call(2, burn))
+        assert end.reason == "over this node's limit of 500 ms of CPU time (task_cpu_ms)"
+        assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED

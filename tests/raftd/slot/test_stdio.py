@@ -1,0 +1,184 @@
+"""Tasks that close, replace or write to descriptors that they have not opened."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import cloudpickle
+import pytest
+
+from raftd.executor.slot_pool import DAEMONIZED_REASON
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
+from raftd.tasks.context import current_context
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.test_slot_pool import interpreters, running_on_slot, slot_pid, with_test_kinds
+from tests.raftd.slot.test_python import call, rig
+from tests.support import eventually
+
+
+def closes_stdio() -> str:
+    """Close the descriptors 0 to 2, so that files which are opened later get these numbers."""
+    os.closerange(0, 3)
+    return "done"
+
+
+def closes_low_ones() -> str:
+    """Close the descriptors 3 to 255, as libraries that turn a process into a daemon do by default."""
+    os.closerange(3, 256)
+    return "done"
+
+
+def closes_all() -> str:
+    """Close all descriptors. Some libraries that turn a process into a daemon do this."""
+    os.closerange(0, 1 << 20)
+    return "done"
+
+
+def writes_to_all() -> str:
+    """Write to all open descriptors."""
+    for number in range(3, 2_000):
+        try:
+            os.write(number, b"garbage")
+        except OSError:
+            continue
+    return "done"
+
+
+def replaces_all() -> str:
+    """Replace all descriptors with /dev/null, including those that the slot uses, which have high numbers."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for number in range(2_000):
+        if number != null:
+            os.dup2(null, number)
+    return "done"
+
+
+def child_closes_all() -> str:
+    """Fork a child that closes all descriptors. Then both processes return from the function."""
+    pid = os.fork()
+    if pid == 0:
+        os.closerange(0, 1 << 20)
+        return "in the child"
+    os.waitpid(pid, 0)
+    return "done"
+
+
+def program_leaves_its_output_unblocking() -> str:
+    """Make stdout non-blocking, as Node.js does. The output of the next task would then be incomplete."""
+    subprocess.run([sys.executable, "-c", "import os; os.set_blocking(1, False)"], check=True)
+    return "done"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("task", "is_kept"),
+    [
+        (closes_stdio, True),
+        (closes_low_ones, False),
+        (closes_all, False),
+        (writes_to_all, True),
+        (replaces_all, False),
+        (child_closes_all, True),
+        (program_leaves_its_output_unblocking, True),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+async def test_task_that_changes_descriptors_succeeds_and_so_does_the_next(
+    tmp_path: Path, task: Callable[[], str], is_kept: bool
+) -> None:
+    def prints() -> None:
+        print("x" * 3_000_000, end="")
+
+    async with rig(tmp_path, output_limit_bytes=4_000_000) as one:
+        end = await one.run(call(1, task))
+        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert isinstance(end.result, bytes)
+        assert cloudpickle.loads(end.result) == "done"
+        assert bool(interpreters(one)) is is_kept
+        assert (await one.run(call(2, prints))).outcome is AttemptOutcome.SUCCEEDED
+        assert one.output(2) == b"x" * 3_000_000
+
+
+async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
+    async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as one:
+        for counter in (1, 2):
+            end = await one.run(assignment(counter, "test-isolated", "close"))
+            assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+
+
+async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
+    tmp_path: Path,
+) -> None:
+    def fails() -> None:
+        os.closerange(0, 1 << 20)
+        current_context().progress(0.5)
+        current_context().blobs.put(b"x")
+
+    def waits() -> None:
+        import signal
+
+        os.closerange(0, 1 << 20)
+        Path("../closed").touch()
+        signal.pause()
+
+    async with rig(tmp_path) as one:
+        end = await one.run(call(1, fails))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert "closed" in end.reason
+        one.leader.start(call(2, waits))
+        await running_on_slot(one, 2)
+        await eventually(
+            lambda: list((tmp_path / "work").glob("*/*/closed")), WAIT_S, "the descriptors to be closed"
+        )
+        one.leader.stop(token(2), StopReason.CANCELLED)
+        end = await one.leader.end_of(token(2))
+        assert (end.outcome, "TaskCancelled" in end.reason) == (AttemptOutcome.CANCELLED, True)
+
+
+async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path) -> None:
+    """Some libraries continue in a forked child and end the parent process, which is the interpreter here."""
+
+    def detaches() -> None:
+        if os.fork():
+            os._exit(0)
+
+    async with rig(tmp_path) as one:
+        end = await one.run(call(1, detaches))
+        assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, DAEMONIZED_REASON)
+        assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
+
+
+@pytest.mark.parametrize("other", ["mine", "node/work/../../mine", "node/work/.."])
+async def test_raftd_removes_only_directories_of_slots(tmp_path: Path, other: str) -> None:
+    """A task can write to the socket of its slot, and so name another directory."""
+    files = tmp_path / "mine" / "files"
+    files.mkdir(parents=True)
+    frame = encode(SlotReady(bytes(tmp_path / other)))
+
+    def names_another_directory() -> None:
+        for number in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError):
+                os.write(number, frame)
+
+    async with rig(tmp_path / "node") as one:
+        (run_dir,) = (tmp_path / "node" / "work").iterdir()
+        await one.run(call(1, names_another_directory))
+        os.kill(slot_pid(one), signal.SIGKILL)
+        await eventually(lambda: not run_dir.exists(), WAIT_S, "the directory of the dead slot to be removed")
+        assert (tmp_path / "node" / "attempts").exists()
+    assert files.exists()
+
+
+def test_decoder_skips_bytes_between_frames() -> None:
+    decoder = Decoder()
+    frames = StopRequest("1.1"), FetchBlob("1.1/1", "f00")
+    first, second = map(encode, frames)
+    stream = b"garbage" + first + b"\x00" * 40 + second[:3] + second
+    pieces = [stream[start : start + 5] for start in range(0, len(stream), 5)]
+    heard = [frame for piece in pieces for frame in decoder.feed(piece)]
+    assert heard == list(frames)

@@ -1,0 +1,42 @@
+"""A task may use its context from several threads."""
+
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftd.slot.attempt_link import AttemptLink
+from raftd.slot.frames import BlobResponse, Channel, StoreBlob
+from raftd.slot.work_dirs import WorkDir
+from tests.support.threads import races
+
+
+def test_two_threads_get_the_same_working_directory(tmp_path: Path) -> None:
+    for number, race in enumerate(races(WorkDir.get_or_create)):
+        use = partial(WorkDir(tmp_path).get_or_create, f"1.{number}")
+        assert race.run(use, use) == (tmp_path / f"1.{number}",) * 2
+
+
+def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(tmp_path: Path) -> None:
+    node, slot = (Channel(end.detach()) for end in socket.socketpair())
+    link = AttemptLink(slot, tmp_path)
+
+    def put_then_serve() -> bytes:
+        node.receive()
+        request = node.pop(StoreBlob)
+        assert request is not None
+        try:
+            with pytest.raises(RuntimeError):
+                link.store_blob(b"other")
+            return Path(os.fsdecode(request.path)).read_bytes()
+        finally:
+            node.send(BlobResponse(request.question))
+
+    with closing(node), closing(slot), ThreadPoolExecutor(1) as pool:
+        stored = pool.submit(put_then_serve)
+        link.store_blob(b"main")
+        assert stored.result() == b"main"

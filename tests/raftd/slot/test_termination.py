@@ -1,0 +1,143 @@
+"""A stop decides the outcome of a Python task, whatever the task does with SIGTERM."""
+
+import asyncio
+import os
+import select
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+from msgspec.structs import replace
+
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.slot.syscalls import descendants, process_table
+from raftd.tasks.builtin import PYTHON_VERSION
+from raftd.tasks.chunks import EachRow, run_chunk
+from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.support import eventually
+
+PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
+
+
+def reactions() -> dict[str, Callable[[], object]]:
+    """Return functions that print a line and then react to SIGTERM. They are local, so they are pickled by value."""
+
+    def work(is_done: Callable[[], object] = lambda: False) -> str:
+        print("up", flush=True)
+        while not is_done():
+            select.select([], [], [], 0.005)
+        return "partial"
+
+    def handles(handler: Any) -> None:
+        signal.signal(signal.SIGTERM, handler)
+        work()
+
+    def returns() -> str:
+        received: list[int] = []
+        signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+        return work(lambda: received)
+
+    def restores() -> None:
+        previous = signal.getsignal(signal.SIGTERM)
+        returns()
+        signal.signal(signal.SIGTERM, previous)
+
+    def closes() -> None:
+        returns()
+        os.closerange(3, 1 << 20)
+
+    def catches() -> None:
+        with suppress(BaseException):
+            work()
+
+    def ignores() -> str:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        return work(signal.sigpending)
+
+    async def awaits() -> None:
+        received = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, received.set)
+        print("up", flush=True)
+        await received.wait()
+
+    return {
+        "return": returns,
+        "restore the handler": restores,
+        "catch": catches,
+        "ignore": ignores,
+        "asyncio": lambda: asyncio.new_event_loop().run_until_complete(awaits()),
+        "exit 143": partial(handles, lambda *_: sys.exit(143)),
+        "exit 0": partial(handles, lambda *_: sys.exit(0)),
+        "_exit": partial(handles, lambda *_: os._exit(0)),
+        "raise": partial(handles, lambda *_: 1 / 0),
+        "default action": partial(handles, signal.SIG_DFL),
+        "close descriptors": closes,
+        "automatic chunk": partial(run_chunk, lambda: (returns, (), {}), [cloudpickle.dumps(())]),
+        "explicit chunk": partial(EachRow(lambda step: step(), "steps"), [(int,), (returns,), (int,)]),
+    }
+
+
+def make_task(counter: int, reaction: str) -> Assignment:
+    if reaction.startswith("isolated"):
+        return assignment(counter, "test-isolated", "trap", reaction.split()[1])
+    payload = cloudpickle.dumps((reactions()[reaction], (), {}))
+    return replace(assignment(counter, "python", PYTHON_VERSION, payload=payload), is_last=True)
+
+
+def make_rig(directory: Path) -> Rig:
+    env = {**os.environ, "PYTHONPATH": str(PLUGIN)}
+    return Rig(directory, kinds=("python", "shell", "test-isolated"), task_env=env, stop_grace_ms=60_000)
+
+
+async def start(rig: Rig, task: Assignment) -> None:
+    rig.leader.start(task)
+    await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
+    await eventually(lambda: rig.output(task.task_id), WAIT_S, "the handler to be installed")
+
+
+@pytest.mark.parametrize(
+    ("reason", "outcome"),
+    [
+        (StopReason.DRAINED, AttemptOutcome.CANCELLED),
+        pytest.param(StopReason.CANCELLED, AttemptOutcome.CANCELLED, marks=pytest.mark.ci),
+        pytest.param(StopReason.TIMED_OUT, AttemptOutcome.TIMED_OUT, marks=pytest.mark.ci),
+    ],
+)
+async def test_stop_decides_the_outcome(tmp_path: Path, reason: StopReason, outcome: AttemptOutcome) -> None:
+    wrong = []
+    async with make_rig(tmp_path) as rig:
+        for counter, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
+            await start(rig, make_task(counter, reaction))
+            rig.leader.stop(token(counter), reason)
+            end = await rig.leader.end_of(token(counter))
+            if (end.outcome, end.result) != (outcome, None):
+                wrong.append(f"{reaction}: {end.outcome.name}")
+    assert not wrong, ", ".join(wrong)
+
+
+async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
+    async with make_rig(tmp_path) as rig:
+        await start(rig, make_task(1, "return"))
+    assert [(end.outcome, end.result) for end in rig.leader.ended] == [(AttemptOutcome.CANCELLED, None)]
+
+
+@pytest.mark.parametrize("reaction", ["return", "exit 143"])
+async def test_sigterm_from_a_service_manager_just_before_shutdown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
+) -> None:
+    monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 60_000)
+    async with make_rig(tmp_path) as rig:
+        await start(rig, make_task(1, reaction))
+        slot = rig.executor._pool._links[0].pid
+        for pid in (slot, *descendants((slot,), process_table())):
+            os.kill(pid, signal.SIGTERM)
+        await eventually(lambda: not rig.executor.slots.current(0), WAIT_S, "the report")
+    assert [(end.outcome, end.result) for end in rig.leader.ended] == [(AttemptOutcome.CANCELLED, None)]

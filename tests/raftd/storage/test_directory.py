@@ -1,0 +1,491 @@
+"""Data directories: creation, crashes during creation, the lock, and the refusal of wrong or copied directories."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import itertools
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+from raftd.base.filesystem import Inode
+from raftd.errors import UnknownFormat, WrongIdentity
+from raftd.raft.types import HardState
+from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import (
+    AlreadyInitialised,
+    Condemned,
+    CopiedDirectory,
+    CorruptStore,
+    DataDirectoryLocked,
+    NoFileLocks,
+    NotInitialised,
+    StorageFailed,
+)
+from raftd.storage.identity import Identity
+from raftd.storage.start_history import Start, StartHistory
+from tests.raftd.storage.logs import (
+    CLUSTER,
+    FIRST,
+    GENESIS,
+    GENESIS_CONTENT,
+    SEGMENT_BYTES,
+    STORE,
+    content,
+    entry,
+)
+from tests.raftd.storage.memory import MemoryDirectory
+from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
+
+IDENTITY = Identity(CLUSTER, STORE, "n1")
+
+
+def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity = IDENTITY) -> None:
+    init_directory(str(path), identity, FIRST, [GENESIS], fs=fs, segment_bytes=SEGMENT_BYTES)
+
+
+def open_it(path: Path | str, fs: SimulatedDisk | None = None, *, moved: bool = False) -> DataDirectory:
+    return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES, moved=moved)
+
+
+def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
+    path = tmp_path / "a" / "n1"
+    init(path)
+    first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER, segment_bytes=SEGMENT_BYTES)
+    assert (first.identity, first.incarnation) == (IDENTITY, 1)
+    assert content(first.recovered) == GENESIS_CONTENT
+    for index in range(2, 40):
+        first.log.append(HardState(1, 0, index), [entry(index, 1, b"d" * 300)], sync=True)
+        first.log.preallocate_step()
+    assert first.next_incarnation() == 2
+    first.log.close()
+    first.close()
+    second = open_it(path)
+    assert second.incarnation == 3
+    assert [one.index for one in second.recovered.entries] == list(range(1, 40))
+    assert second.recovered.hard_state.commit == 39
+    assert second.log.segment_sequence > 3
+    second.log.close()
+    second.close()
+
+
+def test_segments_are_private_and_not_sparse(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    (segment,) = (tmp_path / "n1" / "log").iterdir()
+    stat = segment.stat()
+    assert stat.st_size == SEGMENT_BYTES
+    assert stat.st_blocks * 512 >= SEGMENT_BYTES, "the file is sparse"
+    assert stat.st_mode & 0o077 == 0
+
+
+def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path) -> None:
+    path = tmp_path / "n1"
+    init(path)
+    program = (
+        "import sys; from raftd.storage.directory import DataDirectory\n"
+        f"d = DataDirectory.open({str(path)!r}, segment_bytes={SEGMENT_BYTES})\n"
+        "print('open', flush=True); sys.stdin.read()"
+    )
+    holder = subprocess.Popen(
+        [sys.executable, "-c", program],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        cwd=Path(__file__).parents[3],
+    )
+    try:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == "open\n"
+        with pytest.raises(DataDirectoryLocked) as raised:
+            open_it(path)
+        assert raised.value.pid == holder.pid
+        assert str(holder.pid) in raised.value.message
+        with pytest.raises(AlreadyInitialised):
+            init(path)
+    finally:
+        holder.kill()
+        holder.communicate()
+    opened = open_it(path)
+    assert opened.incarnation == 2, "the killed process has used an incarnation but holds no lock"
+    opened.log.close()
+    opened.close()
+
+
+def test_the_same_process_cannot_open_a_directory_twice(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    first = open_it(tmp_path / "n1")
+    with pytest.raises(DataDirectoryLocked):
+        open_it(tmp_path / "n1")
+    first.log.close()
+    first.close()
+
+
+def test_a_disk_without_file_locks_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some network disks have no file locks. Without a lock, two processes could open one directory."""
+
+    def refuse(_descriptor: int, _operation: int) -> None:
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    with pytest.raises(NoFileLocks) as raised:
+        init(tmp_path / "n1")
+    assert raised.value.message == f"{tmp_path / 'n1'} is on a disk without file locks (No locks available)"
+    assert "--data-dir" in raised.value.try_
+
+
+@pytest.mark.parametrize("there", [False, True])
+def test_a_directory_without_a_store_is_refused(tmp_path: Path, there: bool) -> None:
+    if there:
+        (tmp_path / "n1").mkdir()
+    with pytest.raises(NotInitialised) as raised:
+        open_it(tmp_path / "n1")
+    assert "raftctl node replace" in raised.value.try_
+
+
+def test_init_never_overwrites_files(tmp_path: Path) -> None:
+    (tmp_path / "n1").mkdir()
+    (tmp_path / "n1" / "thesis.tex").write_text("x")
+    with pytest.raises(AlreadyInitialised, match=r"thesis\.tex"):
+        init(tmp_path / "n1")
+    init(tmp_path / "n2")
+    with pytest.raises(AlreadyInitialised, match="node n1, store"):
+        init(tmp_path / "n2")
+    with pytest.raises(StorageFailed):
+        init(tmp_path / "n1" / "thesis.tex")
+
+
+def test_a_store_without_its_identity_file_is_neither_opened_nor_overwritten(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    (tmp_path / "n1" / "identity.json").unlink()
+    with pytest.raises(NotInitialised, match=r"no identity\.json"):
+        open_it(tmp_path / "n1")
+    with pytest.raises(AlreadyInitialised):
+        init(tmp_path / "n1")
+
+
+@pytest.mark.parametrize(("name", "cluster_id"), [("n2", None), (None, 0xBAD), ("n2", CLUSTER)])
+def test_the_directory_of_another_node_or_cluster_is_refused(
+    tmp_path: Path, name: str | None, cluster_id: int | None
+) -> None:
+    init(tmp_path / "n1")
+    with pytest.raises(WrongIdentity) as raised:
+        DataDirectory.open(str(tmp_path / "n1"), name=name, cluster_id=cluster_id)
+    assert "n1" in raised.value.message
+    open_it(tmp_path / "n1").close()
+
+
+def copied(path: Path) -> Path:
+    """Copy the directory to another path."""
+    shutil.copytree(path, path.with_name("copy"))
+    return path.with_name("copy")
+
+
+def linked(path: Path) -> Path:
+    """Copy the directory with hard links, like some backups."""
+    shutil.copytree(path, path.with_name("copy"), copy_function=os.link)
+    return path.with_name("copy")
+
+
+def restored(path: Path) -> Path:
+    """Replace the original by a copy. The copy can get the same inode numbers, because the system reuses them."""
+    copied(path)
+    shutil.rmtree(path)
+    shutil.copytree(path.with_name("copy"), path)
+    return path
+
+
+@pytest.mark.parametrize("copy", [copied, linked, restored])
+@pytest.mark.parametrize("stopped", [True, False])
+def test_only_a_copy_of_a_stopped_store_can_replace_the_original(
+    tmp_path: Path, copy: Callable[[Path], Path], stopped: bool
+) -> None:
+    init(tmp_path / "n1")
+    opened = open_it(tmp_path / "n1")
+    opened.log.close()
+    if stopped:
+        opened.mark_stopped()
+    opened.close()
+    path = copy(tmp_path / "n1")
+    with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as raised:
+        open_it(path)
+    assert "raftctl node replace" in raised.value.try_
+    assert ("--moved" in raised.value.try_) == stopped
+    if not stopped:
+        with pytest.raises(CopiedDirectory, match="votes may be missing"):
+            open_it(path, moved=True)
+        return
+    moved = open_it(path, moved=True)
+    assert (moved.is_unconfirmed, moved.incarnation) == (True, 1)
+    moved.close()
+    with pytest.raises(CopiedDirectory):
+        open_it(path)  # nothing was recorded, so the copy must still be confirmed
+    moved = open_it(path, moved=True)
+    moved.record_start()
+    assert (moved.is_unconfirmed, moved.incarnation) == (False, 2)
+    moved.close()
+    open_it(path).close()  # the first start records the directory's path
+    with pytest.raises(CopiedDirectory, match="votes may be missing"):
+        open_it(shutil.copytree(path, tmp_path / "again"), moved=True)
+
+
+@pytest.mark.parametrize("stopped", [True, False])
+def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, stopped: bool) -> None:
+    """As with ``cp -a copy/. n1``. The directory and its identity file keep their inodes."""
+    path = tmp_path / "n1"
+    init(path)
+    opened = open_it(path)
+    opened.log.close()
+    if stopped:
+        opened.mark_stopped()
+    copy = copied(path)
+    # Keep the file, so that a file system without versions of inodes cannot use its number again.
+    (tmp_path / "kept").hardlink_to(path / "incarnation.json")
+    opened.close()
+    later = open_it(path)
+    later.log.close()
+    later.close()
+    shutil.copytree(copy, path, dirs_exist_ok=True)
+    with pytest.raises(CopiedDirectory) as raised:
+        open_it(path)
+    assert ("--moved" in raised.value.try_) == stopped
+
+
+def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
+    class ByPath(SimulatedDisk):
+        def inode(self, path: str) -> Inode:
+            return Inode(crc32(path.encode()), 0)
+
+    disk = ByPath()
+    init("/n1", disk)
+    open_it("/n1", disk).close()
+    assert open_it("/n1", disk).incarnation == 2
+
+
+def test_a_renamed_directory_is_not_a_copy(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    open_it(tmp_path / "n1").close()
+    open_it((tmp_path / "n1").rename(tmp_path / "n2")).close()
+
+
+@pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])
+def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    open_it("/n1", disk).starts.record(2, Start(5, 77))
+    for bit in range(len(disk.read(f"/n1/{file}")) * 8):
+        if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
+            continue
+        disk.flip_bit(f"/n1/{file}", bit)
+        disk.kill_process()
+        with pytest.raises(CorruptStore, match=file):
+            open_it("/n1", disk)
+        disk.flip_bit(f"/n1/{file}", bit)
+
+
+def test_a_missing_or_wrong_incarnation_file_is_damage(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    init(tmp_path / "n2", identity=Identity(CLUSTER, 0x99, "n2"))
+    counter = tmp_path / "n1" / "incarnation.json"
+    counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
+    with pytest.raises(CorruptStore, match="belongs to another store"):
+        open_it(tmp_path / "n1")
+    counter.unlink()
+    with pytest.raises(CorruptStore, match="missing"):
+        open_it(tmp_path / "n1")
+
+
+def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    path = tmp_path / "n1" / "identity.json"
+    fields = json.loads(path.read_text())
+    del fields["checksum"]
+    fields.update(format=99, version="12.3.4")
+    fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
+    path.write_text(json.dumps(fields))
+    with pytest.raises(
+        UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; this is raftd 0"
+    ):
+        open_it(tmp_path / "n1")
+
+
+@pytest.mark.parametrize("survivors", ["none", "half", "all"])
+def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -> None:
+    outcomes = set()
+    finished = False
+    step = 0
+    while not finished:
+        disk = SimulatedDisk()
+        disk.crash_at = step
+        try:
+            init("/data/n1", disk)
+            finished = True
+        except SimulatedCrash:
+            pass
+        names = {"none": lambda n: 0, "half": lambda n: n // 2, "all": lambda n: n}[survivors]
+        disk.power_off(lambda n: n % 2 == 0, names)
+        try:
+            opened = open_it("/data/n1", disk)
+        except NotInitialised:
+            outcomes.add("none")
+            assert not finished
+            init("/data/n1", disk, Identity(CLUSTER, STORE + 1, "n1"))
+            disk.power_off()
+            assert open_it("/data/n1", disk).identity.store_id == STORE + 1
+        else:
+            outcomes.add("whole")
+            assert (opened.identity, content(opened.recovered)) == (IDENTITY, GENESIS_CONTENT)
+            opened.close()
+            with pytest.raises(AlreadyInitialised):
+                init("/data/n1", disk)
+        step += 1
+    assert outcomes == {"none", "whole"}
+    assert step > 15
+
+
+def test_no_crash_repeats_an_incarnation() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    given: list[int] = []
+    for steps in range(90):
+        disk.crash_at = disk.step_count + steps % 30
+        try:
+            opened = open_it("/n1", disk)
+            given.append(opened.incarnation)
+            given.append(opened.next_incarnation())
+        except SimulatedCrash:
+            pass
+        disk.power_off(lambda n: n % 2 == 0, (lambda count: count) if steps % 2 else (lambda _: 0))
+    assert len(given) > 20
+    assert given == sorted(set(given))
+
+
+@pytest.mark.parametrize("kept", [0, 1, 99], ids=lambda kept: f"{kept} unsynced names survive")
+def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    sent: list[Start] = []
+    for steps in itertools.count():
+        disk.crash_at = disk.step_count + steps
+        with suppress(SimulatedCrash):
+            opened = open_it("/n1", disk)
+            sent.append(Start(opened.incarnation, opened.start))
+            opened.mark_stopped()
+            break
+        disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
+        again = open_it("/n1", disk)
+        assert all(one.nonce in again.starts.own_nonces for one in sent)
+        sent.append(Start(again.incarnation, again.start))
+        disk.power_off()
+    assert steps > 15
+
+
+def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
+    """``cp`` leaves the file with the starts in place if the copy is from a version without it."""
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    later = open_it("/n1", disk)
+    assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start))
+    assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start))
+
+
+def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    copy = open_it("/n1", disk)
+    disk.free_bytes = 0
+    copy.condemn("two processes use this store")
+    disk.free_bytes = 0  # the first call has deleted a file, and another program has used that space
+    copy.condemn("another peer reports the same")
+    disk.free_bytes = None
+    # An executor may have waited for free space until now. Its request for a new incarnation must be refused.
+    with pytest.raises(Condemned, match="two processes use this store"):
+        copy.next_incarnation()
+    for end in (disk.kill_process, disk.power_off):
+        end()
+        with pytest.raises(CorruptStore, match="so that the node does not start again") as refused:
+            open_it("/n1", disk)
+        assert "with a new, empty data directory" in refused.value.try_
+
+
+def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    copy = open_it("/n1", disk)
+    condemning = threading.Thread(target=copy.condemn, args=("two processes use this store",))
+
+    def meanwhile(what: str, path: str) -> int:
+        if (what, path) == ("rename", "/n1/incarnation.json"):
+            condemning.start()
+            condemning.join(0.2)  # times out, because `condemn` waits for the lock of `next_incarnation`
+        return errno.ENOSPC if "condemned" in path else 0
+
+    disk.fail_on = meanwhile
+    assert copy.next_incarnation() == 2
+    condemning.join()
+    disk.kill_process()
+    with pytest.raises(CorruptStore, match="missing"):
+        open_it("/n1", disk)
+
+
+def test_the_lock_is_held_while_an_incarnation_is_being_written() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    old = open_it("/n1", disk)
+
+    def meanwhile(what: str, path: str) -> int:
+        if (what, path) == ("rename", "/n1/incarnation.json"):
+            old.close()
+            with pytest.raises(DataDirectoryLocked):
+                open_it("/n1", disk)
+        return 0
+
+    disk.fail_on = meanwhile
+    assert old.next_incarnation() == 2
+
+
+def test_a_closed_directory_has_no_next_incarnation() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    old = open_it("/n1", disk)
+    old.close()
+    assert open_it("/n1", disk).incarnation == 2
+    with pytest.raises(StorageFailed, match="the directory is closed"):
+        old.next_incarnation()
+
+
+def test_the_in_memory_directory_has_the_same_interface() -> None:
+    twin = MemoryDirectory(IDENTITY, FIRST, [GENESIS])
+    assert (twin.identity, twin.incarnation, content(twin.recovered)) == (IDENTITY, 1, GENESIS_CONTENT)
+    twin.log.append(HardState(2, 0, 1), [entry(2, 2)], sync=True)
+    twin.log.append(None, [entry(2, 3), entry(3, 3)], sync=True)
+    assert content(twin.log.recovered()) == GENESIS_CONTENT.after(
+        HardState(2, 0, 1), [entry(2, 3), entry(3, 3)]
+    )
+    assert twin.next_incarnation() == 2
+    twin.log.close()
+    twin.close()
+
+
+def test_the_latest_start_of_each_store_is_on_disk() -> None:
+    disk = SimulatedDisk()
+    init("/n1", disk)
+    starts = StartHistory(disk, "/n1", 0)
+    starts.record(2, Start(5, 77))
+    disk.free_bytes = 0
+    with pytest.raises(StorageFailed):
+        starts.record(3, Start(1, 88))
+    disk.free_bytes = None
+    starts.record(3, Start(1, 88))
+    disk.power_off()
+    again = StartHistory(disk, "/n1", 0)
+    assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]

@@ -1,0 +1,283 @@
+"""Rendering of tiles: the bytes of a tile depend only on its request, not on the process or on earlier tiles."""
+
+import hashlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from raftctl.commands.render.image import assemble, read_tile, read_tiles
+from raftctl.commands.render.scenes import make_bundle
+from raftd.base.digests import digest_of
+from raftd.errors import InvalidArguments, InvalidRequest
+from raftd.tasks.render import bundle, tile
+from raftd.tasks.render.__main__ import main as reference_main
+from raftd.tasks.render.__main__ import render_frame
+from raftd.tasks.render.frame import FrameSpec, TileRequest
+from raftd.tasks.render.tile import TileRenderer
+from tests.raftd.tasks.render.scenes import write_formats_scene, write_scene
+
+# A small frame. Its width and height are multiples neither of the number of tiles nor of the renderer's block size.
+FRAME = FrameSpec(width=83, height=47, tiles_x=4, tiles_y=3, samples=2, seed=5)
+OPTIONS = ["--width", "83", "--height", "47", "--tiles", "4x3", "--samples", "2", "--seed", "5"]
+
+
+def no_bundle(digest: str) -> Path:
+    raise AssertionError(f"{digest} must not be unpacked")
+
+
+@pytest.fixture(scope="module")
+def reference() -> list[bytes]:
+    """Return the tiles of ``FRAME``, rendered in order in this process."""
+    return list(render_frame(FRAME))
+
+
+def test_tiles_in_any_order_have_the_same_bytes(reference: list[bytes]) -> None:
+    renderer = TileRenderer()
+    for number in (11, 0, 7, 7, 3, 10, 1, 2, 9, 8, 6, 5, 4, 0):
+        assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number], number
+
+
+def test_tiles_of_other_frames_do_not_influence_a_tile(reference: list[bytes]) -> None:
+    renderer = TileRenderer()
+    others = [
+        FrameSpec(60, 33, 2, 2, samples=3, seed=5),
+        FrameSpec(83, 47, 4, 3, samples=1, seed=6),
+        FrameSpec(83, 47, 1, 1, samples=1, seed=5),
+    ]
+    for number in (5, 6):
+        for other in others:
+            renderer.render(TileRequest(other, 0), no_bundle)
+        assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number]
+
+
+def test_a_tile_has_the_same_bytes_in_another_process(reference: list[bytes], tmp_path: Path) -> None:
+    program = (
+        "import sys, pathlib\n"
+        "from raftd.tasks.render.tile import run\n"
+        "class Context:\n"
+        "    input = None\n"
+        "    workdir = pathlib.Path(sys.argv[1])\n"
+        "sys.stdout.buffer.write(run(Context(), sys.argv[2:]))\n"
+    )
+    for number in (7, 0):
+        command = [sys.executable, "-c", program, str(tmp_path), str(number), *OPTIONS]
+        # Use another hash seed, because nothing may depend on the order of a set.
+        environment = {**os.environ, "PYTHONHASHSEED": str(number)}
+        done = subprocess.run(command, capture_output=True, check=True, env=environment)
+        assert done.stdout == reference[number]
+
+
+def test_a_picture_of_separate_tiles_equals_the_reference(reference: list[bytes], tmp_path: Path) -> None:
+    out = tmp_path / "reference.tiles"
+    assert reference_main(["--out", str(out), *OPTIONS]) == 0
+    renderer = TileRenderer()
+    numbers = sorted(range(FRAME.tile_count), key=lambda number: hashlib.sha256(bytes([number])).digest())
+    separately = [read_tile(renderer.render(TileRequest(FRAME, number), no_bundle)) for number in numbers]
+    assert out.read_bytes() == b"".join(reference)
+    assert assemble(separately) == assemble(read_tiles(out.read_bytes()))
+
+
+def test_raftctl_can_read_the_result_of_a_task(reference: list[bytes]) -> None:
+    for number, data in enumerate(reference):
+        read = read_tile(data)
+        assert (read.frame_width, read.frame_height, read.tile_count) == (83, 47, 12)
+        rect = FRAME.tile_rect(number)
+        assert (read.number, read.x, read.y, read.width, read.height) == (
+            number,
+            rect.x,
+            rect.y,
+            rect.width,
+            rect.height,
+        )
+        assert read.frame_digest == FRAME.digest()
+        assert len(data) == tile.HEADER.size + 12 * rect.width * rect.height
+
+
+def test_the_picture_shows_the_scene(reference: list[bytes]) -> None:
+    picture = assemble(map(read_tile, reference))
+    floats = memoryview(picture.pixels).cast("f")
+    assert all(0.0 <= value < 1e4 for value in floats)
+    upper, lower = floats[: 83 * 3 * 5], floats[-83 * 3 * 5 :]
+    # The sky is brighter than the ground, and the picture has more than one colour.
+    assert sum(upper) > sum(lower) > 0.0
+    assert len(set(floats.tolist())) > 1000
+
+
+def test_noise_differs_between_tiles_and_seeds() -> None:
+    renderer = TileRenderer()
+
+    def pixels(seed: int, number: int) -> bytes:
+        # The first two tiles of the top row show only sky, so they differ only in the noise.
+        return read_tile(renderer.render(TileRequest(frame(seed), number), no_bundle)).pixels
+
+    def frame(seed: int) -> FrameSpec:
+        return FrameSpec(64, 36, 8, 8, samples=1, seed=seed)
+
+    assert pixels(1, 0) != pixels(2, 0)
+    assert pixels(1, 0) != pixels(1, 1)
+
+
+def test_a_tile_is_rendered_by_one_thread() -> None:
+    renderer = TileRenderer()
+    renderer.render(TileRequest(FRAME, 0), no_bundle)
+    whole = FrameSpec(160, 90, 1, 1, samples=4)
+    own_before, all_before = time.thread_time(), time.process_time()
+    renderer.render(TileRequest(whole, 0), no_bundle)
+    own, everything = time.thread_time() - own_before, time.process_time() - all_before
+    # The difference is the CPU time that other threads of this process used while the caller waited.
+    assert everything - own < 0.1 * everything
+
+
+@dataclass
+class FakeBlobs:
+    """Blobs in a directory. Counts how often each one was requested."""
+
+    directory: Path
+    asked: list[str] = field(default_factory=list)
+
+    def put(self, data: bytes) -> str:
+        digest = digest_of(data)
+        (self.directory / digest).write_bytes(data)
+        return digest
+
+    def get(self, digest: str, /) -> Path:
+        self.asked.append(digest)
+        return self.directory / digest
+
+
+@dataclass
+class FakeContext:
+    """The part of a task's context that rendering uses."""
+
+    blobs: FakeBlobs
+    workdir: Path
+
+    def input(self, digest: str, /) -> Path:
+        return self.blobs.get(digest)
+
+
+@pytest.fixture
+def context_for(tmp_path: Path) -> Callable[[str], FakeContext]:
+    store = tmp_path / "store"
+    store.mkdir()
+    blobs = FakeBlobs(store)
+
+    def make(attempt: str) -> FakeContext:
+        workdir = tmp_path / attempt
+        workdir.mkdir()
+        return FakeContext(blobs, workdir)
+
+    return make
+
+
+def test_a_users_scene_can_be_rendered_after_the_built_in_one(
+    context_for: Callable[[str], FakeContext], tmp_path: Path
+) -> None:
+    bundle._shipped_plugins.cache_clear()  # as in a slot that has rendered nothing but the built-in scene
+    tile.run(context_for("built-in"), ["0", "--samples", "1"])
+    context = context_for("own")
+    digest = context.blobs.put(make_bundle(write_scene(tmp_path / "mine")))
+    assert tile.run(context, ["0", "--samples", "1", "--scene", f"blob:{digest}"])
+
+
+def test_tiles_of_a_users_scene_equal_the_reference(
+    context_for: Callable[[str], FakeContext], tmp_path: Path
+) -> None:
+    bundle = make_bundle(write_scene(tmp_path / "mine"))
+    first = context_for("attempt-0")
+    digest = first.blobs.put(bundle)
+    options = [
+        "--width",
+        "40",
+        "--height",
+        "22",
+        "--tiles",
+        "2x2",
+        "--samples",
+        "3",
+        "--scene",
+        f"blob:{digest}",
+    ]
+    tiles = {
+        number: tile.run(context_for(f"attempt-{number}"), [str(number), *options]) for number in (3, 1, 2)
+    }
+    tiles[0] = tile.run(first, ["0", *options])
+    # Only the first of these runs has requested the scene from the blob store, which all contexts share.
+    assert first.blobs.asked == [digest]
+
+    file = tmp_path / "bundle.zip"
+    file.write_bytes(bundle)
+    out = tmp_path / "reference.tiles"
+    command = ["--out", str(out), "--bundle", str(file), *options[:-2]]
+    assert reference_main(command) == 0
+    assert out.read_bytes() == b"".join(tiles[number] for number in range(4))
+    floats = memoryview(assemble(read_tiles(out.read_bytes())).pixels).cast("f")
+    # The red and cream texture is visible in the middle of the picture.
+    middle = floats[(11 * 40 + 20) * 3 :][:3].tolist()
+    assert middle[0] > 1.2 * middle[2]
+
+
+@pytest.mark.ci
+def test_files_of_every_format_load_with_any_number_of_threads(tmp_path: Path) -> None:
+    file = tmp_path / "bundle.zip"
+    file.write_bytes(make_bundle(write_formats_scene(tmp_path / "mine")))
+    program = """
+import sys
+from raftd.tasks.render import __main__ as reference, tile
+tile._RENDERING_THREADS, tile._LOADING_THREADS = map(int, sys.argv[1:3])
+sys.exit(reference.main(sys.argv[3:]))
+"""
+    pictures = []
+    for rendering, loading in ((0, 2), (0, 5), (4, 4)):
+        out = tmp_path / f"{rendering}-{loading}.tiles"
+        command = [sys.executable, "-c", program, str(rendering), str(loading), "--out", str(out)]
+        options = [
+            "--bundle",
+            str(file),
+            "--width",
+            "70",
+            "--height",
+            "40",
+            "--tiles",
+            "2x1",
+            "--samples",
+            "2",
+        ]
+        # The timeout is for a known error: without a helper thread, Mitsuba's OpenEXR reader waits forever.
+        subprocess.run([*command, *options], check=True, timeout=60)
+        pictures.append(out.read_bytes())
+    assert pictures[0] == pictures[1] == pictures[2]
+
+
+def test_the_error_for_an_invalid_scene_contains_mitsubas_message(
+    context_for: Callable[[str], FakeContext], tmp_path: Path
+) -> None:
+    scene = write_scene(tmp_path / "mine")
+    scene.write_text(scene.read_text().replace('value="0.7, 0.8, 1.0"', 'value="bright"'))
+    context = context_for("attempt")
+    digest = context.blobs.put(make_bundle(scene))
+    with pytest.raises(InvalidRequest, match=r'loading scene-fitted/scene\.xml .*"bright"'):
+        tile.run(context, ["0", "--samples", "1", "--scene", f"blob:{digest}"])
+
+
+def test_the_reference_program_reports_errors(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    assert reference_main(["--out", str(tmp_path / "x"), "--samples", "none"]) == 2
+    assert "samples 'none' is not a whole number" in capfd.readouterr().err
+    assert reference_main(["--samples", "1"]) == 2
+    assert "--out FILE is missing" in capfd.readouterr().err
+    assert reference_main(["--out"]) == 2
+    assert "--out needs a file" in capfd.readouterr().err
+    assert reference_main(["--out", str(tmp_path / "no" / "x"), "--samples", "1"]) == 1
+    assert reference_main(["--out", str(tmp_path / "x"), "--scene", "blob:" + "0" * 64]) == 2
+    assert "needs its bundle" in capfd.readouterr().err
+
+
+def test_a_task_checks_its_arguments_again(context_for: Callable[[str], FakeContext]) -> None:
+    with pytest.raises(InvalidArguments, match="tile 64 is outside the frame"):
+        tile.run(context_for("attempt"), ["64"])

@@ -1,0 +1,229 @@
+"""The built-in task kinds: their checks, their behaviour, and the cost of importing them."""
+
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import ConfigError, InvalidArguments, UnknownKind
+from raftd.tasks import builtin, registry
+from raftd.tasks.builtin import PYTHON_VERSION as VERSION
+from raftd.tasks.context import TaskContext
+from tests.raftd.tasks.fake_link import NoLink
+
+REGISTRY = registry.load()
+ROOT = Path(__file__).parents[3]
+
+
+def context(directory: Path) -> TaskContext:
+    return TaskContext(NoLink(directory), task_id="t17", attempt=1, fencing_token="1.57")
+
+
+def test_render_tile_refuses_environment_variables() -> None:
+    REGISTRY.check("noop", (), {"DRJIT_LIBLLVM_PATH": "x"})
+    with pytest.raises(InvalidArguments, match="accepts no environment variables, got DRJIT_LIBLLVM_PATH"):
+        REGISTRY.check("render-tile", ("1",), {"DRJIT_LIBLLVM_PATH": "x"})
+
+
+def test_only_render_tile_has_a_stall_timeout() -> None:
+    assert REGISTRY.stall_timeouts_ms() == {"render-tile": 5 * 60 * 1000}
+
+
+@pytest.mark.parametrize(
+    ("kind", "args"),
+    [
+        ("noop", ()),
+        ("sleep", ("0",)),
+        ("sleep", ("2.5",)),
+        ("sleep", ("604800",)),
+        ("shell", ("echo", "", "a b")),
+        ("render-tile", ("42",)),
+        ("python", (VERSION,)),
+    ],
+)
+def test_valid_arguments_are_accepted(kind: str, args: tuple[str, ...]) -> None:
+    REGISTRY.check(kind, args)
+
+
+@pytest.mark.parametrize(
+    ("kind", "args", "words"),
+    [
+        ("noop", ("x",), "takes no arguments"),
+        ("sleep", (), "takes one argument"),
+        ("sleep", ("1", "2"), "takes one argument"),
+        ("sleep", ("soon",), "from 0 to 604800"),
+        ("sleep", ("-1",), "from 0 to 604800"),
+        ("sleep", ("nan",), "from 0 to 604800"),
+        ("sleep", ("inf",), "from 0 to 604800"),
+        ("sleep", ("1e9",), "from 0 to 604800"),
+        ("sleep", ("9" * 5000,), "from 0 to 604800"),
+        ("shell", (), "needs a program"),
+        ("shell", ("", "x"), "needs a program"),
+        ("shell", ("a\0b",), "NUL"),
+        ("shell", ("x" * 5000,), "4096"),
+        ("python", (), "needs the Python version"),
+        ("python", ("latest",), "needs the Python version"),
+        ("python", (VERSION, "x"), "needs the Python version"),
+        ("render-tile", ("64",), "outside the frame"),
+        ("render-tile", (), "needs the number"),
+    ],
+)
+def test_invalid_arguments_are_refused_with_a_clear_message(
+    kind: str, args: tuple[str, ...], words: str
+) -> None:
+    with pytest.raises(InvalidArguments) as refused:
+        REGISTRY.check(kind, args)
+    assert words in refused.value.message
+    assert len(refused.value.message) < 300
+
+
+def test_the_error_for_an_unknown_kind_lists_the_known_kinds() -> None:
+    with pytest.raises(UnknownKind) as refused:
+        REGISTRY.check("rendertile", ("1",))
+    assert "render-tile" in refused.value.try_
+
+
+def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
+    kind = registry.task("film", package="no_such_package")(lambda ctx, args: None)
+    found = registry.Registry({**REGISTRY.kinds, "film": kind})
+    assert found.offered() == REGISTRY.offered()
+    error = found.not_offered("film", found.offered())
+    assert "they need the package no_such_package, which is not installed" in error.message
+    assert error.try_.startswith("pip install no_such_package, then raftctl cluster restart;")
+
+
+def test_a_kind_can_say_how_to_install_its_package() -> None:
+    kind = registry.task("film", package="no_such_package", install="apt install films")(
+        lambda ctx, args: None
+    )
+    assert kind.how_to_offer() == "apt install films, then raftctl cluster restart"
+
+
+def test_the_renderer_is_an_extra_and_errors_name_it() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    kind = REGISTRY.find("render-tile")
+    assert not any(needed.startswith(kind.package) for needed in project["dependencies"])
+    (extra,) = re.findall(r"pip install '\.\[([a-z]+)\]'", kind.install)
+    assert [needed.startswith(kind.package) for needed in project["optional-dependencies"][extra]] == [True]
+
+
+def test_shell_is_offered_only_if_it_is_allowed() -> None:
+    assert REGISTRY.offered() == ("noop", "render-tile", "sleep")
+    assert REGISTRY.offered(["shell"]) == ("noop", "render-tile", "shell", "sleep")
+    assert REGISTRY.offered(["python"]) == ("noop", "python", "render-tile", "sleep")
+
+
+@pytest.mark.parametrize("kind", ["noop", "render", ""])
+def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
+    REGISTRY.check_allowed(["shell", "python"])
+    with pytest.raises(
+        ConfigError, match=f"--allow {kind}: this is not one of the kinds that need --allow"
+    ) as refused:
+        REGISTRY.check_allowed(["shell", kind])
+    assert refused.value.try_ == "--allow python --allow shell"
+
+
+def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(builtin, "PROGRESS_INTERVAL_S", 0.01)
+    link = NoLink(tmp_path)
+    builtin.sleep(TaskContext(link, task_id="t1", attempt=1, fencing_token="1.1"), ("0.03",))
+    assert link.heard == sorted(link.heard)
+    assert link.heard[-1] == 1.0
+
+
+def test_noop_does_nothing(tmp_path: Path) -> None:
+    assert builtin.noop(context(tmp_path), ()) is None
+
+
+def test_a_working_directory_is_created_once_on_demand(tmp_path: Path) -> None:
+    ctx = context(tmp_path)
+    assert not (tmp_path / "made").exists()
+    assert ctx.workdir == ctx.workdir == tmp_path / "made"
+
+
+def test_checks_import_little() -> None:
+    """Servers check the arguments of tasks. For this, they must not import the renderer or other large packages."""
+    code = (
+        "import sys; from raftd.tasks import registry;"
+        "registry.find('render-tile').check(('1',)); registry.find('noop').check(());"
+        f"registry.find('python').check(({VERSION!r},));"
+        "print([name for name in ('cloudpickle', 'mitsuba', 'drjit', 'numpy', 'asyncio', 'importlib.metadata', 'grpc')"
+        " if name in sys.modules])"
+    )
+    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert said.stdout.strip() == "[]"
+
+
+def test_kinds_of_installed_packages_are_found_and_broken_ones_reported() -> None:
+    plugin = str(Path(__file__).parent.parent / "executor" / "plugin")
+    code = (
+        "from raftd.tasks import registry; r = registry.load();"
+        "print(' '.join(r.offered())); print(sorted(r.broken));"
+        "print(r.kinds['noop'].run.__module__); print(r.broken['test-misnamed']); print(r.broken['noop']);"
+        "print(r.broken['test-exits']); print(registry.find('test-bytes').name)"
+    )
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}
+    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=env)
+    offered, broken, noop, misnamed, taken, exits, found = said.stdout.splitlines()
+    assert {"test-bytes", "test-isolated", "noop"} < set(offered.split())
+    assert broken == "['noop', 'test-broken', 'test-exits', 'test-misnamed']"
+    assert taken == "the name is taken by raftd.tasks.builtin:noop; raftd_test_kinds:give_blob is not used"
+    assert exits == "SystemExit: not here"
+    assert found == "test-bytes"
+    assert noop == "raftd.tasks.builtin"
+    assert "declared with @task('test-blob')" in misnamed
+
+
+def test_an_error_in_a_check_refuses_the_submission() -> None:
+    def check(args: object) -> None:
+        raise ZeroDivisionError("oops")
+
+    @registry.task("odd", check=check)
+    def odd(ctx: TaskContext, args: registry.Args) -> None:
+        """Do nothing."""
+
+    with pytest.raises(InvalidArguments, match="odd: its check failed: ZeroDivisionError: oops"):
+        registry.Registry({"odd": odd}).check("odd", ())
+
+
+@pytest.mark.parametrize("name", ["", "Upper", "with space", "-dash", "x" * 64])
+def test_an_invalid_kind_name_is_refused(name: str) -> None:
+    with pytest.raises(ValueError, match="kind name"):
+        registry.task(name)
+
+
+@pytest.mark.parametrize(
+    ("kind", "message", "try_"),
+    [
+        ("shell", "no node was started with --allow shell", "raftctl cluster restart --allow shell; "),
+        ("slep", "no node has ever offered", "did you mean sleep? the kinds are: noop, "),
+        ("juggle", "no node has ever offered", "the kinds are: noop, "),
+    ],
+)
+def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
+    kind: str, message: str, try_: str
+) -> None:
+    error = REGISTRY.not_offered(kind, ("noop", "sleep"))
+    assert message in error.message
+    assert error.try_.startswith(try_)
+
+
+@pytest.mark.parametrize(
+    ("kind", "args", "try_"),
+    [
+        ("shell", ("echo a | wc -c",), "raftctl run -d 'echo a | wc -c'"),
+        ("shell", ("sort a.csv", "b.csv"), "raftctl run -d 'sort a.csv b.csv'"),
+        ("python", ("train.py", "--epochs", "3"), "raftctl run -d python train.py --epochs 3"),
+    ],
+)
+def test_what_belongs_to_a_shell_is_refused_with_the_right_command(
+    kind: str, args: tuple[str, ...], try_: str
+) -> None:
+    with pytest.raises(InvalidArguments) as refused:
+        registry.load().check(kind, args)
+    assert refused.value.try_ == try_
+    registry.load().check("shell", ("/opt/my programs/run", "a b"))

@@ -1,0 +1,194 @@
+"""Functions of a main program run in another interpreter, and see there what they would see in a process pool.
+
+There is no cluster. One interpreter executes the program and writes a pickled call, like a client. Another one enters
+the program and runs the call, like a slot.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from ast import literal_eval
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftd.tasks.main_program import load
+
+CLIENT = """
+import sys
+from msgspec import msgpack
+from raftctl.client.program.main_program import MAIN
+from raftctl.client.pickling import dump_call
+from raftd.tasks.surroundings import Surroundings
+found = Surroundings(main=MAIN.refresh(), path=tuple(sys.path))
+sys.stdout.buffer.write(msgpack.encode((found, dump_call(function, (), {}))))
+"""
+
+SLOT = """
+import sys
+from pathlib import Path
+from msgspec import msgpack
+from raftd.tasks import surroundings
+found, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[surroundings.Surroundings, bytes])
+surroundings.enter(found, Path("modules"), Path)
+from raftd.tasks.main_program import enter, load
+enter(found.main, None)
+function, args, named = load(call)
+print(repr(function(*args, **named)))
+"""
+
+
+def result_of(directory: Path, program: str, *words: str) -> Any:
+    """Return the result of the function ``function`` of a program. `words` are the arguments of the program."""
+    (directory / "program.py").write_text(
+        program + "\nif __name__ == '__main__':" + CLIENT.replace("\n", "\n    ")
+    )
+    sent = subprocess.run(
+        [sys.executable, directory / "program.py", *words], cwd=directory, stdout=subprocess.PIPE, check=True
+    )
+    ended = subprocess.run(
+        [sys.executable, "-c", SLOT], cwd=directory, input=sent.stdout, stdout=subprocess.PIPE, check=True
+    )
+    return literal_eval(ended.stdout.decode())
+
+
+@pytest.fixture(autouse=True)
+def _path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
+
+
+def test_functions_see_the_arguments_and_the_file_of_their_program(tmp_path: Path) -> None:
+    program = """
+import sys
+def function():
+    import __main__
+    return sys.argv[1:], __file__, __main__.__file__, __name__
+"""
+    file = str(tmp_path / "program.py")
+    assert result_of(tmp_path, program, "--rate", "a b") == (["--rate", "a b"], file, file, "__main__")
+
+
+NAMES = """
+import pickle, sys
+from dataclasses import dataclass
+from functools import cache
+
+RATE = 3
+TABLE = list(range(1_000_000))
+
+class Base:
+    pass
+
+@dataclass
+class Point(Base):
+    x: int
+
+Base.child = Point
+
+def helper(x):
+    return Point(x * RATE + other())
+
+def other():
+    return helper.__code__.co_argcount
+
+@cache
+def cached():
+    return []
+
+def function():
+    import __main__ as main
+    assert pickle.loads(pickle.dumps(main.Point(1))) == main.Point(1)
+    assert main.Base.child is main.Point
+    assert pickle.loads(pickle.dumps(main.helper)) is main.helper
+    assert main.cached() is main.cached()
+    assert not hasattr(main, "TABLE"), "large values are not sent"
+    return main.helper(2).x, sorted(globals().keys() & {"helper", "Point"})
+"""
+
+
+def test_everything_that_the_program_defines_is_an_attribute_of_main(tmp_path: Path) -> None:
+    assert result_of(tmp_path, NAMES) == (7, ["Point", "helper"])
+
+
+def test_definitions_are_loaded_only_when_they_are_needed(tmp_path: Path) -> None:
+    (tmp_path / "slow.py").write_text("")
+    program = """
+import sys
+import slow
+def unused():
+    return slow
+def function():
+    import __main__
+    before = "slow" in sys.modules
+    return before, __main__.unused() is sys.modules["slow"]
+"""
+    assert result_of(tmp_path, program) == (False, True)
+
+
+def test_functions_can_look_up_global_variables_by_name(tmp_path: Path) -> None:
+    program = """
+def cat():
+    return "meow"
+def function():
+    return globals()["cat"](), eval("cat()"), [globals()[name]() for name in ["cat"]]
+"""
+    assert result_of(tmp_path, program) == ("meow", "meow", ["meow"])
+
+
+SETTINGS = """
+from __future__ import annotations
+import decimal, sys, threading, typing
+from dataclasses import dataclass
+from pathlib import Path
+
+sys.setrecursionlimit(5000)
+decimal.getcontext().prec = 4
+lock = threading.Lock()
+
+@dataclass
+class File:
+    path: Path
+
+def depth(n):
+    return 0 if n == 0 else 1 + depth(n - 1)
+
+def function():
+    with lock:
+        names = [kind.__name__ for kind in typing.get_type_hints(File).values()]
+    return names, depth(3000), str(decimal.Decimal(1) / 3)
+"""
+
+
+def test_functions_find_the_types_locks_and_settings_of_their_program(tmp_path: Path) -> None:
+    assert result_of(tmp_path, SETTINGS) == (["Path"], 3000, "0.3333")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_functions_can_start_a_process_pool(tmp_path: Path, method: str) -> None:
+    program = f"""
+import multiprocessing
+class Point:
+    def __init__(self, x):
+        self.x = x
+def square(point):
+    return Point(point.x ** 2)
+def function():
+    with multiprocessing.get_context("{method}").Pool(1) as pool:
+        return [point.x for point in pool.map(square, map(Point, range(4)))]
+"""
+    assert result_of(tmp_path, program) == [0, 1, 4, 9]
+
+
+def test_a_module_that_ends_the_process_fails_the_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "licensed.py").write_text("import sys; sys.exit('no licence')")
+    (tmp_path / "outer.py").write_text("import licensed")
+    monkeypatch.syspath_prepend(tmp_path)
+    expected = r"licensed has called sys.exit\('no licence'\) when it was imported"
+    with pytest.raises(ImportError, match=expected) as raised:
+        load(b"couter\nfunction\n.")
+    assert isinstance(raised.value.__cause__, SystemExit)

@@ -1,0 +1,334 @@
+"""Both ends of Raft's streams for tests: the real sender and the real service, over a real connection."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+from msgspec.structs import replace
+
+from raftd.base.addresses import node_port
+from raftd.codec.state_digest import StateDigest
+from raftd.errors import NotLeader, RaftdError
+from raftd.pb import consensus_pb2 as pb
+from raftd.pb.consensus_pb2_grpc import ConsensusStub, add_ConsensusServicer_to_server
+from raftd.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
+from raftd.raft.types import Entry, EntryType
+from raftd.rpc.authentication.certificate_auth import NodeInterceptor
+from raftd.rpc.authorization import CredentialVerifier
+from raftd.rpc.server import server_options
+from raftd.security.tls import TlsConfig
+from raftd.services.consensus import ConsensusService
+from raftd.transport.channels import RemoteNode, open_channel, rpc_metadata
+from raftd.transport.network import Network
+from raftd.wire.stream import Stream
+from tests.raftd.services.servers import FakeStores, no_starts
+from tests.raftd.transport.partitions import OwnFaults
+from tests.support import eventually, free_port
+from tests.support.certificates import member_node
+from tests.verification.sim.disk import SimulatedDisk
+
+CLUSTER = 0xC1
+
+
+def vote(term: int, sender: int = 1, receiver: int = 2) -> RequestVote:
+    """Return a message that can be identified by its term."""
+    return RequestVote(sender, receiver, term, 0, 0)
+
+
+def append(term: int, data: bytes, sender: int = 1, receiver: int = 2) -> AppendEntries:
+    """Return a message of about the size of ``data``."""
+    return AppendEntries(sender, receiver, term, 0, 0, (Entry(term, 1, EntryType.NORMAL, data),), 0)
+
+
+class CountingFaults(OwnFaults):
+    """A fault table that counts how often the receiver checks whether to drop a message."""
+
+    asked_count = 0
+
+    def drops_from(self, peer: str) -> bool:
+        self.asked_count += 1
+        return super().drops_from(peer)
+
+
+class HeldIntake:
+    """A snapshot that is being received, and its outcome (``raftd.node.snapshots.IncomingSnapshot``).
+
+    `on_chunk` is called before each chunk is accepted. While `may_continue` is cleared, the transfer waits.
+    """
+
+    def __init__(self, announcement: InstallSnapshot, on_chunk: Callable[[int], None]) -> None:
+        self.announcement = announcement
+        self.data = b""
+        self.sizes: list[int] = []
+        self.finished = self.aborted = False
+        self.damage: RaftdError | None = None
+        self.may_continue = asyncio.Event()
+        self.may_continue.set()
+        self._on_chunk = on_chunk
+
+    async def write(self, data: bytes) -> None:
+        self._on_chunk(len(self.sizes))
+        await self.may_continue.wait()
+        self.data += data
+        self.sizes.append(len(data))
+
+    async def finish(self) -> None:
+        self._on_chunk(len(self.sizes))
+        await self.may_continue.wait()
+        if self.damage is not None:
+            raise self.damage
+        self.finished = True
+
+    async def abort(self) -> None:
+        self.aborted = not self.finished
+
+
+def _is_past(at_s: float) -> bool:
+    return time.monotonic() >= at_s
+
+
+class Detour:
+    """A TCP proxy. It can stop forwarding on its open connections without closing them; later connections work.
+
+    Args:
+        bytes_per_s: highest rate in each direction.
+    """
+
+    def __init__(self, bytes_per_s: float = math.inf) -> None:
+        self._bytes_per_s = bytes_per_s
+        self.port = 0
+        self.connections_count = 0
+        self._to_port = 0
+        self._passing: asyncio.Event | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._server: asyncio.Server | None = None
+
+    async def start(self, to_port: int) -> None:
+        """Start to forward to this port."""
+        self._to_port = to_port
+        self._passing = asyncio.Event()
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self.port = self._server.sockets[0].getsockname()[1]
+
+    def fall_silent(self) -> None:
+        """Stop forwarding on all open connections, without closing them."""
+        assert self._passing is not None
+        self._passing.set()
+        self._passing = asyncio.Event()
+
+    async def stop(self) -> None:
+        """Close all connections."""
+        assert self._server is not None
+        self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections_count += 1
+        task = asyncio.current_task()
+        assert task is not None
+        assert self._passing is not None
+        self._tasks.add(task)
+        silent = self._passing
+        there_reader, there_writer = await asyncio.open_connection("127.0.0.1", self._to_port)
+        try:
+            await asyncio.gather(
+                self._pass(reader, there_writer, silent), self._pass(there_reader, writer, silent)
+            )
+        finally:
+            writer.close()
+            there_writer.close()
+
+    async def _pass(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, silent: asyncio.Event
+    ) -> None:
+        while data := await reader.read(16 * 1024):
+            if not silent.is_set():
+                writer.write(data)
+                await writer.drain()
+                free_at_s = time.monotonic() + len(data) / self._bytes_per_s
+                await eventually(partial(_is_past, free_at_s), 60, "the connection can send again")
+        writer.close()
+
+
+class Receiver:
+    """Node n2, which receives. It records the messages, and the batches in which they arrived."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        members: Mapping[str, int] | None = None,
+        removed: Collection[int] = (),
+        cluster: int = CLUSTER,
+        store_id: int = 2,
+    ):
+        path.mkdir(exist_ok=True)
+        self.local = replace(member_node(CLUSTER, store_id, "n2"), cluster_id=cluster)
+        self.faults = CountingFaults("n2", path / "cuts-n2.json")
+        self.stores = FakeStores(members, removed)
+        self.disk = SimulatedDisk()
+        self.starts = no_starts(self.disk)
+        self.learned: list[RemoteNode] = []
+        self.intakes: list[HeldIntake] = []
+        self.on_chunk: Callable[[int], None] = lambda _: None
+        self.taking_none: RaftdError | None = None
+        self.batches: list[Sequence[Message]] = []
+        self.busy = asyncio.Lock()  # while a test holds it, this node reads no batches
+        self._server: grpc.aio.Server | None = None
+        self.ended: list[int] = []
+        self.port = free_port()
+        self.at_port = 0  # the port in this node's address, if that is not `port`
+        self.loop = self
+
+    def deliver(self, messages: Sequence[Message]) -> None:
+        self.batches.append(messages)
+
+    # What the Consensus service uses of ``Snapshots``, ``Node`` and ``Comparison``.
+
+    def begin(self, announcement: InstallSnapshot) -> HeldIntake:
+        if self.taking_none is not None:
+            raise self.taking_none
+        self.intakes.append(HeldIntake(announcement, self._tell_chunk))
+        return self.intakes[-1]
+
+    def _tell_chunk(self, number: int) -> None:
+        self.on_chunk(number)  # a test may have replaced `on_chunk` since the last chunk
+
+    async def read_index(self, *, timeout: float, reader: int) -> int:
+        assert reader == 1, "the calls come from n1"
+        if timeout > 100:
+            raise NotLeader("n2 does not lead")
+        return 77
+
+    def compare(self, store_id: int, digest: StateDigest) -> StateDigest:
+        """Return the digest for the next entry, of the same version."""
+        assert store_id == 1, "the calls come from n1"
+        return StateDigest(digest.index + 1, digest.version, b"of n2")
+
+    @property
+    def terms(self) -> list[int]:
+        """Return the terms of all messages, in order."""
+        return [message.term for batch in self.batches for message in batch]
+
+    @property
+    def remote(self) -> RemoteNode:
+        """The name, store id and address under which n1 connects to this node."""
+        return RemoteNode("n2", 2, f"127.0.0.1:{self.at_port or self.port}")
+
+    async def start(self) -> None:
+        """Start the server. After a restart, it has the same port."""
+        self._server = grpc.aio.server(
+            interceptors=(NodeInterceptor(self.local, self.faults, self.stores, CredentialVerifier()),),
+            options=server_options(),
+        )
+        member = SimpleNamespace(
+            local=self.local,
+            members=self.stores,
+            state=self.stores,
+            directory=SimpleNamespace(starts=self.starts, recovered=SimpleNamespace(entries=())),
+            faults=self.faults,
+            node=self,
+            snapshots=self,
+            consistency=SimpleNamespace(receive=self.compare),
+            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.ended.append),
+        )
+        service = ConsensusService(cast("Any", member))
+        vars(service)["Stream"] = partial(self._read_unless_busy, service.Stream)
+        add_ConsensusServicer_to_server(service, self._server)
+        credentials = self.local.tls.server_credentials(for_nodes=True)
+        self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
+        await self._server.start()
+
+    async def _read_unless_busy(
+        self, serve: Callable[..., Awaitable[None]], batches: AsyncIterator[pb.RaftBatch], context: object
+    ) -> None:
+        async def held() -> AsyncIterator[pb.RaftBatch]:
+            async for batch in batches:
+                async with self.busy:
+                    pass
+                yield batch
+
+        await serve(held(), context)
+
+    async def reach_by(self, detour: Detour) -> None:
+        """Start a proxy in front of this node, and make it the address in `remote`."""
+        await detour.start(node_port(self.port))
+        self.at_port = detour.port - node_port(0)
+
+    async def stop(self) -> None:
+        """Stop the server."""
+        if self._server is not None:
+            await self._server.stop(0)
+            self._server = None
+
+
+class Sender:
+    """Node n1, which sends. It records which peers were reported as unreachable."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        cluster: int = CLUSTER,
+        store_id: int = 1,
+        name: str = "n1",
+        incarnation: int = 1,
+        address: str = "n1:1",
+        start: int = 11,
+        earlier_starts: Collection[int] = (),
+        linger_s: float = 60.0,
+        encryption: TlsConfig | None = None,
+    ) -> None:
+        path.mkdir(exist_ok=True)
+        self.faults = OwnFaults(name, path / f"cuts-{name}.json")
+        self.local = replace(
+            member_node(CLUSTER, store_id, name),
+            cluster_id=cluster,
+            address=address,
+            start=start,
+            start_history={start, *earlier_starts},
+        )
+        if encryption is not None:
+            self.local = replace(self.local, tls=encryption)
+        self.incarnation = incarnation
+        self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
+        self.unreachable: list[int] = []
+        self.network.on_unreachable = self.unreachable.append
+        self.refusals: list[RaftdError] = []
+        self.network.on_rejected = lambda _, error: self.refusals.append(error)
+
+
+@asynccontextmanager
+async def connected(sender: Sender, receiver: Receiver) -> AsyncIterator[None]:
+    """Start the receiver and tell the sender its address."""
+    await receiver.start()
+    await sender.network.set_members([receiver.remote])
+    try:
+        yield
+    finally:
+        await sender.network.close()
+        await receiver.stop()
+
+
+def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
+    """Open a channel on which a test can make any call in the name of the sender."""
+    return open_channel(receiver.remote.address, sender.local.tls, receiver.remote.store_id)
+
+
+async def open_stream(
+    channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
+) -> tuple[Stream[pb.RaftBatch, pb.Receipt], int]:
+    """Open a stream on which a test can send any batch. Return it, and the start that the receiver knows."""
+    stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(sender.local, receiver.remote)))
+    return stream, (await stream.read()).known_start

@@ -1,0 +1,75 @@
+"""Broken connections are detected and replaced. Slow connections are kept."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+
+from raftd.rpc.server import server_options
+from raftd.transport.channels import open_channel
+from tests.raftd.services.servers import CLUSTER
+from tests.raftd.transport.streams import Detour, Receiver, Sender, connected, vote
+from tests.support import eventually
+from tests.support.certificates import client_encryption, member_node
+
+FRAME = bytes(256 * 1024)
+
+
+async def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
+    """Takes 15 s: gRPC sends a ping after 10 s and waits 5 s for the answer (by default a minute)."""
+    sender, receiver, detour = Sender(tmp_path), Receiver(tmp_path), Detour()
+
+    def heartbeat_arrives() -> bool:
+        sender.network.send([vote(2)])
+        return 2 in receiver.terms
+
+    async with connected(sender, receiver):
+        await receiver.reach_by(detour)
+        try:
+            await sender.network.set_members([receiver.remote])
+            sender.network.send([vote(1)])
+            await eventually(lambda: receiver.terms == [1], 10, "the first message")
+            detour.fall_silent()
+            await eventually(heartbeat_arrives, 45, "a message on another connection")
+        finally:
+            await detour.stop()
+
+
+class Endless(grpc.GenericRpcHandler):
+    """Answers every call with an endless stream."""
+
+    def service(self, _: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
+
+        async def answer(_: bytes, __: object) -> AsyncIterator[bytes]:
+            while True:
+                yield FRAME
+
+        return grpc.unary_stream_rpc_method_handler(answer)
+
+
+async def test_a_slow_connection_is_not_replaced() -> None:
+    """Megabytes of data are sent before the answer to a ping, which therefore takes longer than the timeout of 5 s."""
+
+    async def receive(address: str, bulk: bool) -> None:
+        async with open_channel(address, client_encryption(CLUSTER), bulk=bulk) as channel:
+            ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/test/Endless")
+            async for _ in ask(b""):
+                pass
+
+    server = grpc.aio.server(options=server_options())
+    server.add_generic_rpc_handlers((Endless(),))
+    detour = Detour(bytes_per_s=100_000)
+    credentials = member_node(CLUSTER, 1, "n1").tls.server_credentials(for_nodes=False)
+    await detour.start(server.add_secure_port("127.0.0.1:0", credentials))
+    await server.start()
+    receiving = [asyncio.create_task(receive(f"127.0.0.1:{detour.port}", bulk)) for bulk in (False, True)]
+    given_up, _ = await asyncio.wait(receiving, timeout=7, return_when=asyncio.FIRST_COMPLETED)
+    for task in receiving:
+        task.cancel()
+    await asyncio.gather(*receiving, return_exceptions=True)
+    await detour.stop()
+    await server.stop(0)
+    assert not given_up

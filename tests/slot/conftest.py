@@ -1,5 +1,0 @@
-"""These tests run a real executor, so they have the fixtures of its tests."""
-
-from tests.executor.conftest import _no_process_is_left, family
-
-__all__ = ["_no_process_is_left", "family"]

@@ -1,0 +1,81 @@
+"""Makes backups with the real code, from a state and blobs in one or more fake nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from raftd.backup import archive
+from raftd.backup.create import BackupCreator
+from raftd.blobs.ref import compute_ref
+from raftd.codec.snapshot import encode_snapshot
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.commands import RecordBlob
+from raftd.scheduler.state.model import encode
+from raftd.scheduler.state.replicated import FrozenState, State
+from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, hold
+from tests.raftd.scheduler.world import SchedulerWorld
+
+NODES = ("n1", "n2", "n3")
+
+
+class Source:
+    """A cluster of which n1 makes backups.
+
+    Attributes:
+        late: commands that n1 has not applied yet when a backup begins.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.world = SchedulerWorld(NODES)
+        self.network = FakeNetwork(path / "source", NODES)
+        self.late: list[RecordBlob] = []
+        blobs = self.network.blobs("n1", FakeDirectory(NODES, self.world))
+        self.backups = BackupCreator(
+            lambda: self.world.state,
+            self._refresh,
+            blobs.open_group,
+            one_machine=True,
+        )
+
+    async def _refresh(self) -> None:
+        if self.late:  # the node may get a snapshot, which replaces the object with the state
+            self.world.machine = StateMachine(State.thaw(self.world.state.freeze()))
+        for command in self.late:
+            self.world.do(command)
+
+    async def store(self, data: bytes, holders: Iterable[str]) -> str:
+        """Store a blob on these nodes, and return its digest."""
+        ref = compute_ref(data)
+        for name in holders:
+            await hold(self.network.nodes[name], data)
+        self.world.do(RecordBlob(ref, tuple(holders)))
+        return ref.digest
+
+    async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:
+        """Write a backup to a file."""
+        made = self.backups.create(allow_missing=allow_missing, without_results=without_results)
+        pieces = [piece async for piece in made]
+        await asyncio.to_thread(path.write_bytes, b"".join(pieces))
+
+
+def with_overwritten_task(frozen: FrozenState, task_id: int, data: bytes) -> FrozenState:
+    """Replace a task's record with other bytes, as the data race in version 0.4.0 did."""
+    chunks = tuple(chunk | {task_id: data} if task_id in chunk else chunk for chunk in frozen.tasks)
+    return dataclasses.replace(frozen, tasks=chunks)
+
+
+def backup_with_duplicate_task() -> bytes:
+    """Return a 0.4.0 backup of t1 to t3 with a valid checksum, in which t3 has overwritten t1."""
+    world = SchedulerWorld(["n1"], format=6)
+    for _ in range(3):
+        world.submit()
+    frozen = with_overwritten_task(world.state.freeze(), 1, encode(world.task(3)))
+    about = archive.About(f"{world.state.cluster_id:016x}", 1, 4, world.now_ms, "0.4.0", 3, 0, 0, 0, 0)
+    data = archive.encode_manifest(about) + archive.encode_member(
+        "state/0", b"".join(encode_snapshot(frozen))
+    )
+    return data + archive.encode_trailer(hashlib.sha256(data).hexdigest())

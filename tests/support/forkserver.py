@@ -1,0 +1,51 @@
+"""Runs raftctl commands quickly, for tests that need hundreds of them.
+
+Each command is a separate process that runs the console script, as from a shell. It is forked from a process that has
+already loaded Python and raftctl, because loading takes most of the time of a short command.
+"""
+
+import multiprocessing
+import os
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+_server = multiprocessing.get_context("forkserver")
+_server.set_forkserver_preload(["tests.support.forkserver_preload"])
+
+
+def run_command(
+    arguments: Sequence[str], *, stdin: str, cwd: Path, environment: Mapping[str, str], timeout_s: float
+) -> tuple[int, str, str]:
+    """Run a command; return its exit code, stdout and stderr. After `timeout_s`, kill it and raise TimeoutError."""
+    with tempfile.TemporaryDirectory(prefix="command-") as made:
+        streams = [Path(made, name) for name in ("stdin", "stdout", "stderr")]
+        streams[0].write_text(stdin)
+        process = _server.Process(
+            target=_be_raftctl, args=(tuple(arguments), streams, cwd, dict(environment))
+        )
+        process.start()
+        process.join(timeout_s)
+        if process.exitcode is None:
+            process.kill()
+            process.join()
+            raise TimeoutError(f"raftctl {' '.join(arguments)} took over {timeout_s:g} s")
+        return process.exitcode, streams[1].read_text(), streams[2].read_text()
+
+
+def _be_raftctl(
+    arguments: tuple[str, ...], streams: Sequence[Path], cwd: Path, environment: Mapping[str, str]
+) -> None:
+    for number, path in enumerate(streams):
+        file = os.open(path, os.O_RDONLY if number == 0 else os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.dup2(file, number)
+        os.close(file)
+    sys.stdin = os.fdopen(0, encoding="utf-8")  # multiprocessing has replaced sys.stdin
+    os.chdir(cwd)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = ["raftctl", *arguments]
+    from raftctl.cli.app import main
+
+    main()

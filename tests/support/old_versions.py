@@ -1,0 +1,40 @@
+"""The source code of old versions, and a way to see that their files stay unchanged."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+from pathlib import Path
+
+from tests.support import ROOT
+
+
+def source_of(commit: str, directory: Path, *paths: str) -> Path:
+    """Write the source code of a commit, or only these paths of it, to a directory, and return that."""
+    command = ["git", "archive", commit, *paths]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
+    directory.mkdir()
+    subprocess.run(["tar", "-xf", "-", "-C", directory], input=archive.stdout, check=True)
+    return directory
+
+
+def packages_of(code: str, directory: Path) -> Path:
+    """Create a directory for PYTHONPATH with only the two packages of a checkout or a commit, and return it."""
+    if not Path(code, "raftd").is_dir():
+        return source_of(code, directory, "raftd", "raftctl")
+    directory.mkdir()
+    for name in ("raftd", "raftctl"):
+        (directory / name).symlink_to(Path(code, name).absolute())
+    return directory
+
+
+def tree_of(directory: Path) -> dict[Path, tuple[int, int, str]]:
+    """Return the inode, the time of the last change and a digest of everything in a directory, to find any change."""
+    return {
+        path: (
+            path.stat().st_ino,
+            path.stat().st_ctime_ns,
+            "" if path.is_dir() else hashlib.sha256(path.read_bytes()).hexdigest(),
+        )
+        for path in (directory, *directory.rglob("*"))
+    }

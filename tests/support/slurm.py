@@ -1,0 +1,38 @@
+"""A real Slurm on one host of ``tests.support.hosts``. It needs Debian's packages slurmctld, slurmd and slurm-client."""
+
+from tests.support import wait_until
+from tests.support.hosts import Host
+
+_CONFIG = """
+ClusterName=test
+SlurmctldHost={name}
+SlurmUser=root
+AuthType=auth/none
+CredType=cred/none
+StateSaveLocation={home}/state
+SlurmdSpoolDir={home}/spool
+SlurmctldPidFile={home}/slurmctld.pid
+SlurmdPidFile={home}/slurmd.pid
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+MpiDefault=none
+MaxArraySize=10000
+SelectType=select/cons_tres
+SelectTypeParameters=CR_Core
+SlurmdParameters=config_overrides
+NodeName={name} CPUs=16 RealMemory=16000
+PartitionName=main Nodes=ALL Default=YES
+"""
+
+
+def start_slurm(host: Host) -> str:
+    """Start Slurm with one machine of 16 CPUs. Return the line of a shell with which any host can use it."""
+    (host.home / "slurm.conf").write_text(_CONFIG.format(home=host.home, name=host.name))
+    for name in ("state", "spool", "tmp"):
+        (host.home / name).mkdir()
+    settings = f"export SLURM_CONF={host.home}/slurm.conf TMPDIR={host.home}/tmp"
+    host.start(f"{settings}; exec slurmctld -D -c")
+    host.start(f"{settings}; exec slurmd -D -N {host.name}")
+    idle = f"{settings}; sinfo -h -t idle -o %D 2>&1 || true"
+    wait_until(lambda: host.run(idle) == "1\n", 60, "Slurm is up")
+    return settings

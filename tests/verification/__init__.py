@@ -1,0 +1,1 @@
+"""Whole-system verification: simulation, linearizability, generated inputs, mutants and workloads."""

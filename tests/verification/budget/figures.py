@@ -1,0 +1,148 @@
+"""Runs the counter in a process of its own, and compares its figures with the budget."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tomllib
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from tests.support.old_versions import packages_of, source_of
+
+ROOT = Path(__file__).parents[3]
+BUDGET_FILE = Path(__file__).with_name("budget.toml")
+BUDGET_PYTHON = (3, 11)
+"""The stored figures are for this version, which continuous integration uses. Other versions have other bytecodes."""
+HARNESS_MODULES = ("tests.verification.budget.workloads", "tests.budget.works")
+"""The harness entry point, and its name in older revisions."""
+TOLERANCE = 0.05
+ROLES = ("leader", "followers", "slots", "client")
+
+WORKS = {
+    "call": (10, "one call at a time"),
+    "submit_loop": (200, "a call in a loop of submit"),
+    "map": (300, "a call of map"),
+    "program": (10, "one program at a time"),
+    "array": (200, "a program of an array"),
+    "commit": (10, "one commit at a time"),
+    "commits": (512, "a commit, 256 callers"),
+}
+"""For each method of ``workloads.Works``: how often it does its work, and its title."""
+
+
+class Cost(msgspec.Struct):
+    """What one call, program or commit costs. ``functions`` has the bytecodes by ``ROLE FILE FUNCTION``."""
+
+    functions: dict[str, float]
+    messages: float
+    fsyncs: float
+
+    def bytecodes(self, role: str = "") -> float:
+        """Return the bytecodes of one role; by default, of all."""
+        return sum(count for name, count in self.functions.items() if name.startswith(role))
+
+
+class NotCounted(Exception):
+    """The counter has failed, or git does not have the revision."""
+
+
+def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
+    """Count these works with the harness of ``code``, which is a checkout directory or a git revision."""
+    lines = _run_works([f"{name}={WORKS[name][0]}" for name in works], code)
+    costs = {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
+    if empty := [name for name, cost in costs.items() if not cost.bytecodes()]:
+        raise NotCounted(f"the harness of {code} counted no bytecodes for {', '.join(empty)}")
+    return costs
+
+
+def count_hashes() -> dict[str, float]:
+    """Return how often each byte of a large input and of a large result is hashed."""
+    return msgspec.json.decode(_run_works(["hashes=3000000"], str(ROOT))[0], type=dict[str, float])
+
+
+def _run_works(counts: list[str], code: str) -> list[bytes]:
+    with TemporaryDirectory(prefix="budget-") as home:
+        try:
+            packages = packages_of(code, Path(home, "code"))
+            harness = (
+                Path(code).absolute()
+                if Path(code, "raftd").is_dir()
+                else source_of(code, Path(home, "harness"), "tests")
+            )
+        except (OSError, subprocess.CalledProcessError):
+            raise NotCounted(f"{code} is neither a checkout nor a revision of this repository") from None
+        # Look for the file, because Python could fall back to the installed checkout.
+        modules = [name for name in HARNESS_MODULES if (harness / f"{name.replace('.', '/')}.py").is_file()]
+        if not modules:
+            raise NotCounted(f"{code} has no budget harness")
+        # Each task carries the environment of its submitter, so it must be the same everywhere.
+        env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
+        env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{harness}", "PYTHONHASHSEED": "0"}
+        return _run([sys.executable, "-m", modules[0], *counts], env, home).splitlines()
+
+
+def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None = None) -> bytes:
+    try:
+        return subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=True).stdout
+    except subprocess.CalledProcessError as error:
+        raise NotCounted(error.stderr.decode(errors="replace")) from None
+    except FileNotFoundError as error:
+        raise NotCounted(str(error)) from None
+
+
+def read_budget() -> dict[str, float]:
+    """Return the bytecodes that each work may need. For another Python than `BUDGET_PYTHON`, see `count_budget`."""
+    if sys.version_info[:2] != BUDGET_PYTHON:
+        return {name: cost.bytecodes() for name, cost in count_budget(WORKS).items()}
+    return tomllib.loads(BUDGET_FILE.read_text())
+
+
+def write_budget(costs: dict[str, Cost]) -> None:
+    """Store the bytecodes of these works. A figure that has changed by less than 1 % stays, to keep diffs small."""
+    budget = read_budget()
+    for name, cost in costs.items():
+        if abs(cost.bytecodes() - budget.get(name, 0)) > 0.01 * cost.bytecodes():
+            budget[name] = round(cost.bytecodes())
+    lines = [f"{name} = {figure}\n" for name, figure in budget.items()]
+    BUDGET_FILE.write_text(
+        "".join(["# Bytecodes for each work. `scripts/budget --save` writes this file.\n", *lines])
+    )
+
+
+def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
+    """Yield a line for each of the functions that have changed most. Without ``before``: for the most expensive."""
+    change: Counter[str] = Counter(now.functions)
+    change.subtract({} if before is None else Counter(before.functions))
+    for name, amount in sorted(change.items(), key=lambda pair: -abs(pair[1]))[:most]:
+        if abs(amount) >= 0.5:
+            yield f"    {amount:{'' if before is None else '+'}8,.0f}  {name}"
+
+
+def count_budget(works: Collection[str]) -> dict[str, Cost]:
+    """Count the last commit that changed the budget. Raise ``NotCounted`` if that is not possible."""
+    commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)]).strip()
+    if not commit:
+        raise NotCounted(f"no commit contains {BUDGET_FILE}")
+    return count(works, commit.decode())
+
+
+def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
+    """Return a report on the works that exceed their budget, with the functions that have grown; empty if none does."""
+    over = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
+    if not over:
+        return ""
+    try:
+        before, lines = count_budget(over), []
+    except NotCounted as error:
+        before, lines = {}, [f"cannot count the baseline: {error}"]
+    for name in over:
+        now = costs[name].bytecodes()
+        lines.append(f"{WORKS[name][1]}: {now:,.0f} bytecodes, {now / budget[name] - 1:.1%} over the budget")
+        lines.append("  changes since it was stored:" if before else "  the most expensive functions:")
+        lines += changes(costs[name], before.get(name), 8)
+    return "\n".join([*lines, "If the change is worth it, raise the budget: scripts/budget --save"])

@@ -1,0 +1,48 @@
+"""A simulated cluster under a steady load. As a program, this prints its number of Python objects after each round.
+
+Everything that a node keeps for a while has a small limit here, so that the first rounds reach all limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import sys
+from functools import partial
+
+from raftd.app import member_server
+from raftd.base.config import NodeConfig
+from raftd.node.change_feed import ChangeFeed
+from raftd.output import replicas
+from raftd.output import store as streams
+from raftd.scheduler.state import tables
+from tests.verification.budget import single_thread, workloads
+
+TASKS_IN_A_ROUND = 200
+ROUND_S = 70
+
+
+class SteadyLoad(workloads.Works):
+    def run(self, rounds: int) -> None:
+        self._client.admin.set_settings({"tasks_kept": 20, "request_retention_ms": 60_000})
+        for _ in range(rounds):
+            for _ in range(TASKS_IN_A_ROUND // 2):
+                self.program(1)
+                self.call(1)
+                self._loop.run_until_complete(asyncio.sleep(2 * ROUND_S / TASKS_IN_A_ROUND))
+            gc.collect()
+            print(sys.getallocatedblocks(), flush=True)
+
+
+if __name__ == "__main__":
+    single_thread.replace(single_thread, LIMIT_S=86_400)
+    single_thread.replace(tables, _MAX_DECODED_PENDING=20)
+    single_thread.replace(workloads, NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5))
+    single_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
+    for store in (streams.OutputStore, replicas.ReplicaStore):
+        defaults = store.__init__.__defaults__ or ()
+        store.__init__.__defaults__ = tuple(20 if one == streams.MAX_ATTEMPTS else one for one in defaults)
+    load = SteadyLoad()
+    load.run(int(sys.argv[1]))
+    os._exit(0)  # the replaced parts cannot stop

@@ -1,0 +1,93 @@
+"""Slots without processes, whose timing would vary. The node's side of a slot is real, and so are calls of functions.
+
+A program is not started: it succeeds at once. So the figures do not include the code in ``raftd/slot``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections import deque
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+
+from raftd.executor.config import ExecutorConfig
+from raftd.executor.slot_pool import SlotPool
+from raftd.executor.supervisor_client import SlotPipes
+from raftd.slot.frames import EndReport, RunRequest, SlotReady, add_result, encode
+from raftd.slot.syscalls import boottime_ms
+from raftd.tasks import builtin
+from raftd.tasks.context import TaskContext, set_current_context
+from tests.raftd.tasks.fake_link import NoLink
+from tests.verification.budget.counter import ROLE
+
+WAKE_S = 0.0005
+"""How long after the first attempt a slot runs all attempts in its queue."""
+
+
+class _Queue:
+    """Replaces both sockets of a slot's queue, whose capacity depends on the machine."""
+
+    def __init__(self) -> None:
+        self.requests: deque[bytes] = deque()
+        self.filled = asyncio.Event()
+        self.setsockopt = self.setblocking = self.shutdown = self.close = lambda *_: None
+
+    def send(self, data: bytes) -> None:
+        self.requests.append(data)
+        self.filled.set()
+
+    def recv(self, *_: int) -> bytes:
+        if not self.requests:
+            raise BlockingIOError
+        return self.requests.popleft()
+
+
+class Supervisor:
+    """Replaces ``SupervisorClient``."""
+
+    def __init__(self, config: ExecutorConfig, pool: SlotPool) -> None:
+        self._config, self._pool = config.node, pool
+        self._slots: list[asyncio.Task[None]] = []
+        self.pid = 0
+
+    async def start(self) -> None:
+        self._slots = [asyncio.create_task(self._serve(slot)) for slot in range(self._config.slots)]
+
+    def set_lease(self, deadline_ms: int) -> None:
+        """Do nothing."""
+
+    async def _serve(self, slot: int) -> None:
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        queue = _Queue()
+        ends = cast("socket.socket", queue)
+        self._pool.on_spawned(SlotPipes(slot, slot, 0, theirs, os.pipe()[0], os.pipe()[0], ends, ends))
+        ROLE.set("slots")
+        directory = self._config.data_dir / "work" / str(slot)
+        directory.mkdir(parents=True)
+        ours.send(encode(SlotReady(bytes(directory))))
+        while await queue.filled.wait():
+            await asyncio.sleep(WAKE_S)
+            queue.filled.clear()
+            reports = []
+            while queue.requests:
+                request = msgspec.msgpack.decode(queue.requests.popleft(), type=RunRequest)
+                reports.append(encode(_run(request, directory)))
+            await asyncio.get_running_loop().sock_sendall(ours, b"".join(reports))
+
+
+def _run(request: RunRequest, directory: Path) -> EndReport:
+    report = EndReport(request.token, "succeeded")
+    report.started_at_ms = report.ended_at_ms = boottime_ms()
+    if request.kind == "python":
+        context = TaskContext(
+            NoLink(directory), task_id="t1", attempt=1, fencing_token=request.token, payload=request.payload
+        )
+        set_current_context(context)
+        add_result(report, builtin.python(context, cast("Any", request.args)), "auto", request, directory)
+        set_current_context(None)
+    return report

@@ -1,0 +1,190 @@
+"""The works that are counted. As a program, this module prints their counts as JSON; ``figures.count`` starts it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+
+from raftctl import Client, RaftExecutor, Submission
+from raftctl.client.models import ArrayRange
+from raftctl.client.program import modules
+from raftctl.discovery.endpoints import Endpoints
+from raftd.app.bootstrap import create_bootstrap_dir
+from raftd.app.member_server import MemberServer
+from raftd.base.config import ALLOW_ALL, NodeConfig
+from raftd.executor import executor
+from raftd.storage.directory import DataDirectory
+from tests.support.certificates import TOKEN, signer_of, write_join_file
+from tests.verification.budget import memory_grpc, single_thread
+from tests.verification.budget.counter import ROLE, counting
+from tests.verification.budget.slots import Supervisor
+
+CLUSTER_ID = 0xC1
+SEGMENT_BYTES = 4 * 1024 * 1024
+ADDRESSES = {"n1": "127.0.0.1:7010", "n2": "127.0.0.1:7020", "n3": "127.0.0.1:7030"}  # nothing listens there
+CALLERS = 256
+
+
+def _fail(error: BaseException) -> None:
+    traceback.print_exception(error)
+    os._exit(1)
+
+
+async def _start_member(name: str) -> MemberServer:
+    ROLE.set("leader" if name == "n1" else "followers")
+    founders = [f"{one}={one[1:]:0>16}@{address}" for one, address in ADDRESSES.items()]
+    path = Path.cwd() / name
+    config = NodeConfig(
+        path,
+        name=name,
+        listen=ADDRESSES[name],
+        join_file=write_join_file(path.with_suffix(".join"), CLUSTER_ID, name, founders),
+        segment_bytes=SEGMENT_BYTES,
+        slots=1,
+        allow=(ALLOW_ALL,),
+    )
+    create_bootstrap_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
+    server = MemberServer(config, DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES), _fail)
+    await asyncio.sleep(0)  # the others open their ports
+    await server.start()
+    if name == "n1":
+        server.member.node.loop.raw.campaign()
+        server.member.node.loop.wake()
+    return server
+
+
+async def _start_cluster() -> list[MemberServer]:
+    servers = await asyncio.gather(*map(_start_member, ADDRESSES))
+    await asyncio.sleep(3)
+    assert servers[0].member.node.is_leader
+    return servers
+
+
+class Works:
+    """A cluster and its clients. Each work is a method that does something ``count`` times."""
+
+    def __init__(self) -> None:
+        self._loop = single_thread.simulate()
+        memory_grpc.use_memory()
+        single_thread.replace(executor, SupervisorClient=Supervisor)
+        # The SDK would send the tests as the modules of the user's program.
+        single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
+        self._servers = self._loop.run_until_complete(_start_cluster())
+        endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, signer_of(CLUSTER_ID).certificate.decode())
+        self._client, self._executor = Client(endpoints), RaftExecutor(cluster=endpoints)
+
+    def call(self, count: int) -> None:
+        for number in range(count):
+            assert self._executor.submit(abs, number).result() == number
+
+    def submit_loop(self, count: int) -> None:
+        futures = [self._executor.submit(abs, number) for number in range(count)]
+        assert [future.result() for future in futures] == list(range(count))
+
+    def map(self, count: int) -> None:
+        assert list(self._executor.map(abs, range(count))) == list(range(count))
+
+    def program(self, count: int) -> None:
+        for _ in range(count):
+            self._client.wait([self._client.submit(Submission("shell", ("true",))).task_id])
+
+    def array(self, count: int) -> None:
+        accepted = self._client.submit(Submission("shell", ("true",), array=ArrayRange(1, count)))
+        assert self._client.wait_job(accepted.job_id).succeeded == count
+
+    def commit(self, count: int) -> None:
+        for number in range(count):
+            self._client.submit(_stored(number))
+
+    def commits(self, count: int) -> None:
+        async def caller(first: int) -> None:
+            for number in range(first, count, CALLERS):
+                await self._client._async.submit(_stored(number))
+
+        self._loop.run_until_complete(
+            asyncio.wait([self._loop.create_task(caller(n)) for n in range(CALLERS)])
+        )
+
+    def count(self, name: str, count: int) -> dict[str, Any]:
+        """Return the ``figures.Cost`` of one of the works."""
+        work: Callable[[int], None] = getattr(self, name)
+        work(count)  # this opens connections, imports modules and fills caches
+        # Always begin at the same point between the periodic duties of the nodes.
+        self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
+        messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
+        with counting() as functions:
+            work(count)
+            self._loop.run_until_complete(self._until_all_have_applied())
+        return {
+            "functions": {name: total / count for name, total in functions.items()},
+            "messages": (memory_grpc.Pipe.sent_count - messages) / count,
+            "fsyncs": (self._fsyncs() - fsyncs) / count,
+        }
+
+    def hashes(self, size_bytes: int) -> dict[str, float]:
+        """Return how often each byte of a large blob is hashed, between the client and the slot of a holder."""
+        from raftd.base import digests  # not at the top: the other works also run with older versions
+
+        sizes: list[int] = []
+
+        class Counted:
+            def __init__(self, data: bytes = b"") -> None:
+                self._hash = blake3()
+                self.hexdigest = self._hash.hexdigest
+                self.update(data)
+
+            def update(self, data: bytes) -> None:
+                sizes.append(len(data))
+                self._hash.update(data)
+
+        single_thread.replace(digests, blake3=Counted)
+        blobs, run = self._servers[0].member.blobs, self._loop.run_until_complete
+        run(blobs.fetch(self._client.blob_put(b"i" * size_bytes).digest))
+        input_bytes = sum(sizes)
+        result = run(self._servers[1].member.blobs.put(b"r" * size_bytes, 1))
+        self._client.blob_get(result.digest, size_bytes=size_bytes)
+        return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
+
+    async def _until_all_have_applied(self) -> None:
+        """Followers may learn only from the next heartbeat that the last entry is committed."""
+        while len({server.member.state.applied_index for server in self._servers}) > 1:  # noqa:ASYNC110  # simulated
+            await asyncio.sleep(0.05)
+
+    def _fsyncs(self) -> int:
+        return sum(server.member.storage.metrics().group_count for server in self._servers)
+
+
+def _stored(number: int) -> Submission:
+    """Return a task that is only stored: it does not start during the run."""
+    return Submission("sleep", (str(number),), delay_ms=3_600_000)
+
+
+def main() -> None:
+    """Print a line of JSON for each argument, which is the name of a work, "=", and how often to do it."""
+    sys.excepthook = lambda _, error, __: _fail(error)
+    gc.disable()  # finalizers would run at other moments
+    for argument in sys.argv[1:]:
+        name, count = argument.split("=")
+        # Each work gets a new cluster, so that its figure does not depend on the other works.
+        if not os.fork():
+            Path(name).mkdir()
+            os.chdir(name)
+            found = Works().hashes(int(count)) if name == "hashes" else Works().count(name, int(count))
+            print(json.dumps(found), flush=True)
+            os._exit(0)  # the replaced parts cannot stop
+        if os.wait()[1]:
+            sys.exit(f"the work {name} has failed")
+
+
+if __name__ == "__main__":
+    main()

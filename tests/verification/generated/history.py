@@ -1,0 +1,489 @@
+"""One history: ordinary commands, generated commands and generated requests, and the checks that must hold for it.
+
+Generated commands go into the log without any check of a leader, because no rule may rely on one. Requests go through
+the real services.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import inspect
+import re
+import sys
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, contextmanager, suppress
+from functools import cache
+from itertools import islice
+from random import Random
+from typing import Any, cast, get_args
+
+import pytest
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from msgspec.structs import replace
+
+from raftd.base.formats import FORMAT
+from raftd.codec.attach_messages import DOWN
+from raftd.codec.entries import encode_batch
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.errors import InvalidRequest, RaftdError
+from raftd.leader.attach.session import MAX_PER_MESSAGE, MESSAGE_BYTES, assignment_bytes
+from raftd.node.applier import Applier
+from raftd.node.change_feed import ChangeFeed
+from raftd.node.clock import ClusterClock, SystemClock
+from raftd.node.member_directory import MemberDirectory
+from raftd.pb import admin_pb2, blobs_pb2
+from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.grpc_status import local_context
+from raftd.rpc.permissions import PERMISSIONS, AccessRole
+from raftd.rpc.principal import Principal, set_principal
+from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
+from raftd.scheduler.reads import demand, queries
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.rules.submission import validate_request
+from raftd.scheduler.state.attach import AttachDown
+from raftd.scheduler.state.commands import (
+    Batch,
+    Command,
+    CompareStates,
+    GraphTask,
+    Header,
+    Occupy,
+    OccupyNew,
+    RecordBlob,
+    Retry,
+    SetEligibility,
+    SetPriority,
+    Submit,
+    SubmitGraph,
+    Vacate,
+)
+from raftd.scheduler.state.indexes import OrderedKeys
+from raftd.scheduler.state.model import (
+    ArraySpec,
+    AttemptOutcome,
+    BlobRef,
+    Condition,
+    Dependency,
+    Eligibility,
+    TaskSpec,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
+from raftd.services.admin.service import AdminService
+from raftd.services.blobs import BlobsService
+from raftd.services.member_service import ServingMember
+from raftd.services.scheduler import attempt_list
+from raftd.services.scheduler import service as task_calls
+from raftd.wire.stream import MAX_MESSAGE_BYTES
+from tests.raftd.scheduler import invariants
+from tests.raftd.scheduler.histories import SMALL, Entry, Historian, play, reread
+from tests.raftd.scheduler.world import (
+    GENESIS,
+    INVITE_WORKERS,
+    KINDS,
+    START_MS,
+    graph,
+    job_resubmission,
+    registration,
+    submission,
+)
+from tests.verification.generated.values import Values, set_in
+
+SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Blobs": BlobsService}
+
+LEFT_OUT = {
+    "Scheduler": ("Logs", "ConfirmOutput", "Signal", "EndInterpreters", "StoreLogs", "HandOverLogs", "DeclareWaiting"),
+    "Admin": (
+        "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
+        "UpdateKeys", "Join", "CheckDeparture",
+    ),
+    "Blobs": ("Get", "GetCopies", "Verify", "Hold", "RenewCopies", "DropCopies"),
+}  # fmt: skip
+"""Calls that need other nodes, or files. All others are made, unless they take a stream of requests."""
+
+METHODS = [
+    method
+    for module in (pb, admin_pb2, blobs_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+    if not method.client_streaming and method.name not in LEFT_OUT[service.name]
+]
+
+MOST_ITEMS = {
+    "ListJobsResponse.jobs": task_calls.MAX_PAGE,
+    "StatusResponse.jobs": task_calls.MAX_RECENT,
+    "GetDemandResponse.classes": demand.MAX_CLASSES,
+    "ListAttemptsResponse.new_texts": attempt_list.ATTEMPTS_PER_MESSAGE,
+}
+"""Lists that are limited only by their length. A history is too short to fill them, so each item must be small."""
+
+CALLERS = (
+    Principal(AccessRole.OPERATOR, "olga"),
+    *(Principal(AccessRole.SUBMITTER, name, name, f"for {name}") for name in ("anna", "ben")),
+)
+
+_FILES = tuple((name, BlobRef(digit * 64, 7)) for name, digit in (("a", "a"), ("b", "b"), ("c/", "c")))
+_ROOMY = replace(SMALL, max_queue=40, max_array=6, tasks_kept=30, max_graph=12, max_queue_bytes=1 << 30)
+_SETTINGS = (SMALL, _ROOMY, _ROOMY, replace(_ROOMY, max_queue_memory_bytes=70_000))
+
+
+@cache
+def _constants() -> dict[tuple[str, int], list[Any]]:
+    """Return the name and the value of each limit of the scheduler, with all modules that have imported it."""
+    modules = [module for name, module in sorted(sys.modules.items()) if name.startswith("raftd.")]
+    found: dict[tuple[str, int], list[Any]] = {}
+    for module in modules:
+        for name, value in vars(module).items():
+            # The others are the ranges of types, or of the clock.
+            if isinstance(value, int) and re.fullmatch(
+                r"_?MAX_(?!U64|ORDER|TIME_MS|CLOCK)\w+|_BLOCK|_INLINE_SPEC_BYTES"
+                r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
+                name,
+            ):
+                found.setdefault((name, value), []).append(module)
+    return {
+        key: users for key, users in found.items() if any("raftd.scheduler." in m.__name__ for m in users)
+    }
+
+
+@contextmanager
+def small_limits(random: Random) -> Iterator[None]:
+    """Make some of the constants ``MAX_...`` so small that a history reaches them."""
+    with pytest.MonkeyPatch.context() as patch:
+        for (name, value), modules in _constants().items():
+            if random.random() < 0.2:
+                small = min(value, random.choice((12, 20) if name.endswith("_CHARS") else (2, 4, 8)))
+                for module in modules:
+                    patch.setattr(module, name, small)
+        yield
+
+
+class _StoppedClock(SystemClock):
+    def monotonic_ms(self) -> int:
+        return 0
+
+    def wall_ms(self) -> int:
+        return START_MS
+
+
+class _Node:
+    """A real node, except that its proposals go into a history."""
+
+    def __init__(self, real: object, history: GeneratedHistory) -> None:
+        self._real, self._history = real, history
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    async def propose(self, commands: Sequence[Command], **_: object) -> Sequence[Reply]:
+        return self._history.propose(commands)
+
+
+class GeneratedHistory:
+    """A state machine, and the services of a member in front of it.
+
+    Args:
+        real: a member that leads. The services use all of its parts but its state.
+
+    Attributes:
+        accepted: the fields that were set in commands that were not refused.
+    """
+
+    def __init__(self, seed: int, real: ServingMember) -> None:
+        self.accepted: set[tuple[type, str]] = set()
+        self._random = Random(f"generated {seed}")
+        self._machine = StateMachine(State(self._random.choice(_SETTINGS)))
+        self._machine.apply_genesis(1, GENESIS)
+        self._state = self._machine.state
+        self._replica = self._from_snapshot()
+        self._historian = Historian(seed)
+        self._values = Values(self._random, self._state)
+        self._changes, self._clock = ChangeFeed(), ClusterClock(_StoppedClock())
+        member = dataclasses.replace(
+            real,
+            applier=Applier(self._machine, self._clock),
+            node=cast("Any", _Node(real.node, self)),
+            members=MemberDirectory(self._machine, 1),
+            cluster_clock=self._clock,
+            change_feed=self._changes,
+        )
+        self._services = {name: service(member) for name, service in SERVICES.items()}
+        nodes = [registration(name, slots=2, kinds=(*KINDS, "shell")) for name in ("n1", "n2", "n3", "n9")]
+        self.propose([*nodes, *(RecordBlob(ref, ("n1",)) for _, ref in _FILES)])
+
+    async def run(self, length: int) -> None:
+        """Take this many steps, and check the result."""
+        for _ in range(length):
+            steps = (
+                self._ordinary,
+                self._changed,
+                self._new,
+                self._work,
+                self._next_stage,
+                self._start_at_once,
+            )
+            self._random.choices(steps, (3, 6, 3, 4, 3, 1))[0]()
+            if self._random.random() < 0.5:
+                await self._call_any()
+            if self._random.random() < 0.5:
+                self._compare()
+        self._compare()
+        for _ in range(
+            length
+        ):  # the leader's check is the first half of a rule, and much cheaper than an entry
+            self._variation(self._values.new(Submit))
+        await self._read_everything()
+
+    def prepare_examples(self) -> list[Command]:
+        """Create an array with a failed, a running and a pending task. Return commands of all types to apply next."""
+        spec, array = TaskSpec("noop"), ArraySpec(0, 2)
+        self._state.change_settings(_ROOMY)
+        self._replica = self._from_snapshot()
+        self.propose([submission("array", spec, array), Occupy(1, "n1", 1, 0), Occupy(2, "n1", 1, 1)])
+        first, second = (self._state.tasks[task_id].attempts[-1].token for task_id in (1, 2))
+        self.propose([Vacate(1, 1, first, AttemptOutcome.FAILED)])
+        valid: list[Command] = [
+            submission("new", spec, array),
+            submission("new", spec, array, (Dependency(1, True, Condition.EACH),)),
+            graph("new", GraphTask(spec)),
+            job_resubmission("new", 1, failed_only=True),
+            registration("n4"),
+            Occupy(3, "n2", 1, 0),
+            Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, "", None, ("n1",)),
+            RecordBlob(BlobRef("d" * 64, 7), ("n1",)),
+            SetPriority(priority=1, job_id=1),
+            SetEligibility("n1", Eligibility.DRAINING),
+            INVITE_WORKERS,
+        ]
+        return valid + [self._values.new(kind) for kind in get_args(Command) if kind not in map(type, valid)]
+
+    async def check_readable_after(self, command: Command) -> None:
+        """Apply a command. Unless it is rejected, start the tasks and check that every read still works."""
+        try:
+            [reply] = self.propose([command])
+        except RaftdError:
+            return  # no log entry can hold this command
+        if not isinstance(reply, Rejection):
+            self.propose(
+                plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms)
+            )
+            await self._read_everything()
+
+    # --- the log ----------------------------------------------------------------------------------------------------
+
+    def propose(self, commands: Sequence[Command]) -> Sequence[Reply]:
+        """Append an entry with these commands, and return the replies."""
+        header = Header(max(self._state.cluster_time_ms, START_MS), self._random.getrandbits(64))
+        try:
+            encode_batch(batch := Batch(header, tuple(commands)))
+        except ValueError as error:
+            raise InvalidRequest(str(error)) from None
+        return self._append(batch)
+
+    def _append(self, entry: Entry) -> Sequence[Reply]:
+        index = self._state.applied_index + 1
+        outcome = play(self._machine, index, reread(entry))
+        assert play(self._replica, index, reread(entry)) == outcome, "a replica from a snapshot differs"
+        self._clock.observe(self._state.cluster_time_ms)
+        self._changes.on_effects(index, outcome.effects)
+        for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
+            replies = reply.replies if isinstance(reply, Merged) else (reply,)
+            if not any(
+                isinstance(one, Rejection) or (isinstance(one, Accepted) and one.duplicate) for one in replies
+            ):
+                self.accepted |= set_in(command)
+                self._values.notice(command)
+        for effect in outcome.effects:
+            if isinstance(effect, Assigned):
+                _check_assignment(effect)
+        return outcome.replies
+
+    def _ordinary(self) -> None:
+        self._append(self._historian.entry(self._state))
+
+    def _changed(self) -> None:
+        """Append ordinary commands, each with one or two generated values."""
+        entry = self._historian.entry(self._state)
+        if isinstance(entry, Batch):
+            entry = replace(entry, commands=tuple(map(self._variation, entry.commands)))
+        self._append(entry)
+
+    def _new(self) -> None:
+        kinds: tuple[Any, ...] = (
+            *self._random.choices(get_args(Command), k=3),
+            self._random.choice((Submit, SubmitGraph)),
+        )
+        self.propose([self._variation(self._values.new(kind)) for kind in kinds])
+
+    def _next_stage(self) -> None:
+        """Submit work that continues a task or its job, as the stages of a pipeline do."""
+        random = self._random
+        running = [row.task for row in queries.executing_rows(self._state)]
+        latest = list(islice(self._state.tasks.values_down_from(self._state.next_task_id), 8))
+        if not latest:
+            return
+        task, request_id = (
+            random.choice(random.choice((running, latest)) or latest),
+            f"r{random.getrandbits(64)}",
+        )
+        source = f"j{task.job_id}" if task.job_id and random.random() < 0.4 else f"t{task.id}"
+        spec = TaskSpec(
+            "noop", owner=task.spec.owner, inputs=(source + random.choice((":*", ":a", ":[ab]")),)
+        )
+        each = (Dependency(task.job_id or 0, True, Condition.EACH),)
+        command: Any = random.choice(
+            (
+                *[graph(request_id, *[GraphTask(spec)] * 4)] * 2,
+                submission(request_id, spec, ArraySpec(0, 1), random.choice(((), each))),
+                job_resubmission(request_id, task.job_id or 0, failed_only=random.random() < 0.5),
+            )
+        )
+        self.propose([self._variation(command) if random.random() < 0.3 else command])
+
+    def _start_at_once(self) -> None:
+        """Submit an array, and start one of its tasks in the same entry."""
+        node, slots = (
+            self._random.choice((*queries.free_nodes(self._state), None)),
+            self._random.choice((1, 2)),
+        )
+        if node is not None:
+            spec = TaskSpec("noop", slots=slots, owner=self._random.choice(CALLERS).owner)
+            submit = submission(f"r{self._random.getrandbits(64)}", spec, ArraySpec(0, 1))
+            start = OccupyNew(1, 1, node.name, node.incarnation, 2 - slots, (1,) * (slots - 1))
+            self.propose([CompareStates(), submit, self._random.choice((start, self._variation(start)))])
+
+    def _variation(self, command: Command) -> Command:
+        """Return a changed command. Of several submissions, prefer one that is accepted."""
+        if isinstance(command, Submit | SubmitGraph | Retry) and self._random.random() < 0.8:
+            command = replace(command, request_id=f"r{self._random.getrandbits(64)}", created_ms=0)
+        changed = command
+        for _ in range(8):
+            changed = command
+            for _ in range(self._random.choice((1, 1, 2))):
+                changed = self._values.changed(changed)
+            if not isinstance(changed, Submit | SubmitGraph | Retry) or not validate_request(
+                self._state, changed
+            ):
+                break
+        try:
+            reread(Batch(Header(0, 0, max(FORMAT, getattr(changed, "format", 0))), (changed,)))
+        except (ValueError, RaftdError):
+            return CompareStates()  # no entry that this version reads can have these values
+        return changed
+
+    def _work(self) -> None:
+        """Let the running tasks end, most of them with files, and start the next ones."""
+        commands: list[Command] = []
+        for row in queries.executing_rows(self._state):
+            outcome = AttemptOutcome.SUCCEEDED if self._random.random() < 0.8 else AttemptOutcome.FAILED
+            end = Vacate(row.task.id, row.attempt.number, row.attempt.token, outcome, output_files=_FILES)
+            commands.append(self._variation(end) if self._random.random() < 0.2 else end)
+        self.propose(commands)
+        self.propose(plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms))
+
+    # --- replicas ---------------------------------------------------------------------------------------------------
+
+    def _from_snapshot(self) -> StateMachine:
+        return StateMachine(decode_snapshot(encode_snapshot(self._state.freeze())))
+
+    def _compare(self) -> None:
+        """Compare the state with the replica that has applied the last entries. Begin again with a new snapshot."""
+        assert invariants.state_hash(self._replica.state) == invariants.state_hash(self._state)
+        self._replica = self._from_snapshot()
+        rebuilt = _plain(self._replica.state.indexes)
+        for name, index in _plain(self._state.indexes).items():
+            assert index == rebuilt[name], (
+                f"the index {name} is {index}, but {rebuilt[name]} after a snapshot"
+            )
+        invariants.check(self._state)
+
+    # --- calls ------------------------------------------------------------------------------------------------------
+
+    async def _call_any(self) -> None:
+        submitting = [method for method in METHODS if method.name.startswith("Submit")]
+        method = self._random.choice(self._random.choice((METHODS, submitting)))
+        allowed = [
+            one
+            for one in CALLERS
+            if one.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
+        ]
+        request = self._values.request(GetMessageClass(method.input_type))
+        await self._call(method, request, self._random.choice(allowed))
+
+    async def _read_everything(self) -> None:
+        """Make each call of a viewer, and ask about each task and job."""
+        named = {
+            "task_id": [f"t{task.id}" for task in self._state.tasks.values()],
+            "job_id": [f"j{job.id}" for job in self._state.jobs.values()],
+        }
+        whole = {
+            "recent_count": 100,
+            "from_index": 1,
+            "to_index": self._state.applied_index,
+            "with_reused": True,
+        }
+        for method in METHODS:
+            if AccessRole.VIEWER not in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]:
+                continue
+            kind, names = GetMessageClass(method.input_type), method.input_type.fields_by_name
+            common = {name: value for name, value in whole.items() if name in names}
+            ids = [{name: one} for name in named if name in names for one in named[name]]
+            for chosen in ({}, *ids):
+                await self._call(method, kind(**common, **chosen), CALLERS[0])
+            await self._call(method, kind(**common), CALLERS[1])
+
+    async def _call(self, method: Any, request: Message, caller: Principal) -> None:
+        """Make a call. It may fail only with a typed error, and each of its answers must fit into a message."""
+        service = self._services[method.containing_service.name]
+        set_principal(caller, lambda: None)
+        with suppress(RaftdError):
+            # Without the decorator ``served``, which would turn a bug into a status.
+            answer = getattr(service, method.name).__wrapped__(service, request, local_context())
+            for response in await _available(answer) if inspect.isasyncgen(answer) else [await answer]:
+                _check_answer(response)
+
+
+async def _available(stream: AsyncGenerator[Any, Any]) -> list[Message]:
+    """Return the messages that a stream sends before it ends, or waits for anything."""
+    found: list[Message] = []
+
+    async def read() -> None:
+        async with aclosing(stream):
+            async for message in stream:
+                found.append(message)  # noqa:PERF401  # the stream may be cancelled
+
+    reading = asyncio.create_task(read())
+    for _ in range(10):
+        await asyncio.sleep(0)
+    reading.cancel()
+    with suppress(asyncio.CancelledError):
+        await reading
+    return found
+
+
+def _check_answer(response: Message) -> None:
+    assert len(response.SerializeToString()) <= MAX_MESSAGE_BYTES
+    for field, items in response.ListFields():
+        if most := MOST_ITEMS.get(name := f"{response.DESCRIPTOR.name}.{field.name}"):
+            largest = max(len(one.encode()) if isinstance(one, str) else one.ByteSize() for one in items)
+            assert most * largest <= MAX_MESSAGE_BYTES, f"{most} such items do not fit into {name}"
+
+
+def _check_assignment(effect: Assigned) -> None:
+    """Check that the message to a node fits, also if it is full of such assignments."""
+    one = queries.build_assignment(effect.task)
+    count = min(MAX_PER_MESSAGE, max(1, MESSAGE_BYTES // assignment_bytes(one)))
+    size_bytes = DOWN.to_message(AttachDown(start=(one,))).ByteSize()
+    assert count * size_bytes <= MAX_MESSAGE_BYTES, f"{count} such assignments do not fit into a message"
+
+
+def _plain(value: Any) -> Any:
+    """Return an index in a form that ``==`` compares, whichever fields it has."""
+    if isinstance(value, OrderedKeys):
+        return list(value)
+    if isinstance(value, dict):
+        return {key: _plain(inner) for key, inner in value.items()}
+    slots = getattr(type(value), "__slots__", ())
+    return {name: _plain(getattr(value, name)) for name in slots} if slots else value

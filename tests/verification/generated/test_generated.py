@@ -1,0 +1,86 @@
+"""No command and no request can end a node, split the replicas, or leave a state that cannot be read."""
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from random import Random
+
+import pytest
+
+from raftd.scheduler.state.commands import Command
+from raftd.scheduler.state.model import ReceivedFile, TaskSpec
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support import EFFORT
+from tests.verification.generated.history import GeneratedHistory, small_limits
+from tests.verification.generated.values import declared_in, with_number
+
+COUNT = 40
+LENGTH = 60
+
+REFUSED = {
+    (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms", "paused")
+} | declared_in(ReceivedFile)
+"""Only rules set these fields. A command with one of them is refused."""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster(1) as made:
+        yield made
+
+
+def accepted_in(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
+    """Run and check one history. Return the fields that were set in its accepted commands."""
+
+    async def run() -> set[tuple[type, str]]:
+        with small_limits(Random(f"limits {seed}")) if seed % 5 else nullcontext():
+            history = GeneratedHistory(seed, cluster.nodes["n1"].member)
+            await history.run(LENGTH)
+        return history.accepted
+
+    try:
+        return cluster.run(run())
+    except Exception as error:
+        error.add_note(f"in the history with the seed {seed}")
+        raise
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_history_is_right(cluster: ThreadedCluster, seed: int) -> None:
+    accepted_in(cluster, seed)
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(3_600)  # a history that hangs fails much earlier, in `cluster.run`
+def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
+    never = declared_in(Command) - REFUSED
+    for seed in range(10 * COUNT):
+        never -= accepted_in(cluster, seed)
+        if not never and seed >= COUNT:
+            return
+    names = sorted(f"{kind.__name__}.{name}" for kind, name in never)
+    pytest.fail(f"no accepted command has set {names}; add usual values to HINTS in values.py")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("number", [-1, 2**31, 2**32, 2**63 - 1, 2**64 - 1])
+def test_every_stored_integer_fits_the_field_in_which_it_is_sent(
+    cluster: ThreadedCluster, number: int
+) -> None:
+    member = cluster.nodes["n1"].member
+    for example in GeneratedHistory(0, member).prepare_examples():
+        for command in with_number(type(example), example, number):
+            history = GeneratedHistory(0, member)
+            history.prepare_examples()
+            try:
+                cluster.run(history.check_readable_after(command))
+            except Exception as error:
+                error.add_note(f"after {command}")
+                raise
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(7_200)
+def test_further_histories_are_right(cluster: ThreadedCluster) -> None:
+    first = Random().getrandbits(32)
+    for seed in range(first, first + COUNT * EFFORT):
+        accepted_in(cluster, seed)

@@ -1,0 +1,159 @@
+"""Tests of the checker: a register with known results, and a comparison with the brute-force check."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+
+from tests.support import EFFORT
+from tests.verification.linearizability.checker import (
+    Operation,
+    TooManyConfigurations,
+    Unexplained,
+    check,
+    check_each,
+)
+from tests.verification.linearizability.histories import SPECIFICATION, History, changed, linearizable
+from tests.verification.linearizability.oracle import explains
+
+
+@dataclass(frozen=True)
+class Write:
+    """Set the register."""
+
+    value: int
+
+
+@dataclass(frozen=True)
+class Get:
+    """Read the register."""
+
+
+class Register:
+    """A register that contains a number, initially 0."""
+
+    initial = 0
+
+    def after(self, state: int, call: Write | Get, answer: int | None) -> Iterable[int]:
+        """Return the state after the call. Return nothing if a read was answered with another value than ``state``."""
+        if isinstance(call, Write):
+            return (call.value,)
+        return (state,) if answer in (None, state) else ()
+
+    def only_reads(self, call: Write | Get) -> bool:
+        """Return whether the call is a read."""
+        return isinstance(call, Get)
+
+
+RegisterOperation = Operation[Write | Get, int]
+
+
+def write(value: int, invoked: int, returned: int | None) -> RegisterOperation:
+    """Return a write; without a return time, its outcome is unknown."""
+    return Operation("w", Write(value), None if returned is None else value, invoked, returned)
+
+
+def get(value: int, invoked: int, returned: int) -> RegisterOperation:
+    """Return a read and its result."""
+    return Operation("r", Get(), value, invoked, returned)
+
+
+@pytest.mark.parametrize(
+    ("history", "is_right"),
+    [
+        ([], True),
+        ([get(0, 0, 1)], True),
+        ([get(1, 0, 1)], False),
+        ([write(1, 0, 1), get(1, 2, 3)], True),
+        ([write(1, 0, 1), get(0, 2, 3)], False),
+        # During a write, a read may return either value. But after one read has returned the new value, no later read
+        # may return the old one.
+        ([write(1, 0, 9), get(0, 1, 2), get(1, 3, 4)], True),
+        ([write(1, 0, 9), get(1, 1, 2), get(0, 3, 4)], False),
+        ([write(1, 0, 9), get(1, 1, 4), get(0, 3, 5)], True),
+        # A write with an unknown outcome may take effect at any later time or never, but is not undone.
+        ([write(1, 0, None), get(0, 1, 2), get(0, 3, 4)], True),
+        ([write(1, 0, None), get(0, 1, 2), get(1, 90, 99)], True),
+        ([write(1, 0, None), get(1, 1, 2), get(0, 3, 4)], False),
+        ([write(1, 5, None), get(1, 1, 2)], False),
+        # The write returns at the moment at which the read begins. So either can be first.
+        ([write(1, 0, 1), get(0, 1, 2)], True),
+        # The writes of 1 and 2 overlap, so either can be first. But reads cannot return 1, then 2, then 1 again.
+        ([write(3, 0, 1), write(1, 2, 9), write(2, 2, 9), get(1, 3, 4), get(2, 5, 6), get(1, 7, 8)], False),
+        ([write(3, 0, 1), write(1, 2, 9), write(2, 2, 9), get(1, 3, 4), get(2, 5, 6), get(2, 7, 8)], True),
+    ],
+)
+def test_histories_of_a_register_are_judged_correctly(
+    history: list[RegisterOperation], is_right: bool
+) -> None:
+    assert explains(history, Register()) is is_right, "the oracle is right"
+    assert (check(history, Register()) is None) is is_right
+
+
+def test_the_result_names_the_operation_that_no_order_explains() -> None:
+    history = [write(1, 0, 1), get(0, 2, 3), write(2, 2, None)]
+    found = check(history, Register())
+    assert isinstance(found, Unexplained)
+    assert found.operation == history[1]
+    assert found.states == (1,)
+    assert found.under_way == (history[2],)
+    assert found.before == (history[0],)
+    assert "no order of the operations gives this answer: [2, 3] r: Get() -> 0" in str(found)
+
+
+def test_an_answer_before_its_call_is_refused() -> None:
+    with pytest.raises(ValueError, match="before its call"):
+        get(0, 2, 1)
+    with pytest.raises(ValueError, match="must be set exactly if"):
+        Operation("r", Get(), None, 0, 1)
+
+
+def test_a_search_over_the_limit_raises_an_error() -> None:
+    history = [write(value, 0, 100) for value in range(12)]
+    with pytest.raises(TooManyConfigurations, match="over 50"):
+        check([*history, get(99, 1, 2)], Register(), limit=50)
+
+
+@given(linearizable(max_size=14))
+def test_a_history_made_from_a_valid_order_is_accepted(history: History) -> None:
+    assert check(history, SPECIFICATION) is None
+
+
+@settings(max_examples=400 * EFFORT)
+@given(changed())
+def test_the_checker_agrees_with_trying_every_order(history: History) -> None:
+    assert (check(history, SPECIFICATION) is None) is explains(history, SPECIFICATION)
+
+
+def test_many_operations_on_many_objects_are_checked_one_object_at_a_time() -> None:
+    """Ten clients at once on each of forty registers; a tenth of the calls has no answer, and one answer is wrong."""
+    random = Random(5)
+    history: dict[int, list[RegisterOperation]] = {key: [] for key in range(40)}
+    for part in history.values():
+        value = 0
+        for number in range(250):
+            moment = number * 10
+            invoked, returned = moment - random.randrange(50), moment + random.randrange(50)
+            if random.random() < 0.3:
+                value = number
+                part.append(write(value, invoked, returned if random.random() > 0.1 else None))
+            else:
+                part.append(get(value, invoked, returned))
+    wrong = get(1_000_000, 700, 701)
+    history[7].append(wrong)
+    found = check_each(history, lambda _: Register())
+    assert list(found) == [7]
+    assert isinstance(found[7], Unexplained)
+    assert found[7].operation is wrong
+
+
+def test_other_objects_are_checked_if_the_search_for_one_is_too_large() -> None:
+    too_much = [*(write(value, 0, 100) for value in range(20)), get(99, 1, 2)]
+    found = check_each({1: too_much, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50)
+    assert isinstance(found[1], TooManyConfigurations)
+    assert isinstance(found[3], Unexplained)
+    assert list(found) == [1, 3]

@@ -1,0 +1,110 @@
+"""Command line of the mutation tests; ``scripts/mutants`` runs it.
+
+Exit codes: 0 if every mutant was killed, 1 if one survived or a patch no longer applies, 2 for wrong arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from tests.verification.mutants.campaign import Campaign, Result
+from tests.verification.mutants.catalogue import MUTANTS
+from tests.verification.mutants.mutant import TESTS, Mutant
+
+ROOT = Path(__file__).parents[3]
+SEEDS = 100
+
+
+def main(words: list[str]) -> int:
+    """Run the command line and return its exit code."""
+    parser = argparse.ArgumentParser(
+        prog="scripts/mutants",
+        description="Break one rule of the code at a time, in a copy of the code, and show which check detects it.",
+    )
+    parser.add_argument(
+        "--only", metavar="NAME", action="append", help="only mutants whose name contains NAME"
+    )
+    parser.add_argument(
+        "--seeds",
+        metavar="N",
+        type=int,
+        default=SEEDS,
+        help="highest number of simulator seeds per mutant (%(default)s)",
+    )
+    parser.add_argument("--jobs", metavar="N", type=int, default=1, help="mutants to test in parallel")
+    parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
+    parser.add_argument("--list", action="store_true", help="print the names of the mutants and exit")
+    options = parser.parse_args(words)
+    mutants = [
+        mutant for mutant in MUTANTS if not options.only or any(part in mutant.name for part in options.only)
+    ]
+    if not mutants:
+        parser.error(f"no mutant has {options.only} in its name")
+    if options.list:
+        print("\n".join(mutant.name for mutant in mutants))
+        return 0
+    results = _tried(mutants, options.jobs, options.seeds)
+    if options.output == "json":
+        print(json.dumps([_record(result) for result in results], indent=2))
+    else:
+        print("\n".join(_table(results)))
+    return 0 if all(result.killed for result in results) else 1
+
+
+def _tried(mutants: Sequence[Mutant], jobs: int, seeds: int) -> list[Result]:
+    count = 0
+
+    def report(result: Result) -> None:
+        nonlocal count
+        count += 1
+        print(f"{count}/{len(mutants)} {result.mutant.name}: {_fate(result)}", file=sys.stderr, flush=True)
+
+    with tempfile.TemporaryDirectory(prefix="mutants-") as scratch:
+        # Resolve symbolic links. On macOS, the temporary directory is one, and the copied code compares real paths.
+        return list(Campaign(ROOT, Path(scratch).resolve(), seeds).run(mutants, jobs, report))
+
+
+def _fate(result: Result) -> str:
+    if result.problem:
+        return f"{result.check} NOT TESTED: {result.problem}"
+    if not result.killed:
+        return "SURVIVED"
+    return result.by if result.check == TESTS else f"{result.check}: {result.by}"
+
+
+def _table(results: Sequence[Result]) -> Iterator[str]:
+    yield "| mutant | file | rule that it breaks | killed by | seeds | s |"
+    yield "|---|---|---|---|---:|---:|"
+    for result in results:
+        mutant = result.mutant
+        # A bar or a newline would end the table cell.
+        fate = " ".join(_fate(result).replace("|", "/").split())
+        seeds = str(result.tried) if result.tried else ""
+        yield f"| {mutant.name} | {mutant.file} | {mutant.breaks} | {fate} | {seeds} | {result.took_s:.0f} |"
+    killed = sum(result.killed for result in results)
+    yield ""
+    yield f"{killed} of {len(results)} mutants were killed."
+
+
+def _record(result: Result) -> dict[str, object]:
+    return {
+        "mutant": result.mutant.name,
+        "file": result.mutant.file,
+        "breaks": result.mutant.breaks,
+        "killed": result.killed,
+        "check": result.check,
+        "by": result.by,
+        "message": result.message,
+        "seeds": result.tried,
+        "seconds": round(result.took_s, 1),
+        "problem": result.problem,
+    }
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

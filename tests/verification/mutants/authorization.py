@@ -1,0 +1,75 @@
+"""Mutants of who may do what: the table of roles, the gate, owners, and the certificates of workers."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import TESTS, Edit, Mutant
+
+NODE_PORT = "raftd/rpc/authentication/certificate_auth.py"
+
+MUTANTS = (
+    Mutant(
+        "let a viewer make a backup",
+        "each role may make its calls, and no others",
+        (Edit("raftd/rpc/permissions.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/test_roles.py",),
+    ),
+    Mutant(
+        "believe a follower that its caller is still allowed",
+        "the leader asks again about a forwarded caller, because the follower may have missed a withdrawal",
+        (Edit(NODE_PORT, "if principal is not node:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/rpc/test_authorization.py",),
+    ),
+    Mutant(
+        "believe what a worker says about its caller",
+        "only a member can pass a caller on",
+        (Edit(NODE_PORT, "if on_behalf_of and node.role is AccessRole.MEMBER:", "if on_behalf_of:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/rpc/test_principal.py",),
+    ),
+    Mutant(
+        "let a submitter use the tasks of others",
+        "submitters and attempts change and read only their own tasks",
+        (Edit("raftd/services/ownership.py", "if not is_hidden(spec):", "if True:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/test_ownership.py",),
+    ),
+    Mutant(
+        "let a worker renew the certificate of any store",
+        "without the token of an invitation, a worker cannot make further workers",
+        (
+            Edit(
+                "raftd/services/admin/invitations.py",
+                "if principal.store_id not in (0, store_id):",
+                "if False:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/cluster/test_revocation.py",),
+    ),
+    Mutant(
+        "accept messages over a stream whose token was withdrawn",
+        "the gate asks about the caller for each message",
+        (
+            Edit(
+                "raftd/rpc/authorization.py", "in request:\n                self._check()\n", "in request:\n"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/rpc/test_authorization.py",),
+    ),
+    Mutant(
+        "end a renewal although a member was removed meanwhile",
+        "a member that was removed during a renewal does not have the final key",
+        (
+            Edit(
+                "raftd/scheduler/rules/key_rotation.py",
+                " if removed_count == keys.removed_count else None",
+                "",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_key_rotation.py",),
+    ),
+)

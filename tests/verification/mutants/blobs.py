@@ -1,0 +1,103 @@
+"""Mutants that store blobs on too few nodes, or delete them too early."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
+
+CLEANUP = "raftd/node/blob_gc.py"
+CLUSTER = "raftd/blobs/cluster.py"
+DEPARTURES = "raftd/leader/decommission.py"
+ROUND = "raftd/blobs/quorum_write.py"
+WHERE = (SIMULATOR, TESTS)
+
+MUTANTS = (
+    Mutant(
+        "delete blobs of an attempt whose holders are recorded late",
+        "what an attempt stores is kept until the attempt has ended",
+        (Edit(CLUSTER, "await self._record_holders(blob.ref, (), task_id)", "pass"),),
+        checks=WHERE,
+        tests=("tests/verification/sim/test_late_reports.py",),
+        focus="late reports",
+    ),
+    Mutant(
+        "delete blobs without a write barrier",
+        "a node deletes a copy only if no command that was proposed can list it",
+        (Edit(CLEANUP, "await self._write_barrier()", "pass"),),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_blob_gc.py",),
+        focus="late reports",
+    ),
+    Mutant(
+        "delete a file that was stored again during the cleanup",
+        "a node deletes only the copy that it has checked",
+        (Edit("raftd/blobs/disk.py", " is not None and info.used_ms == used_ms:", " is not None:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_blob_gc.py",),
+    ),
+    Mutant(
+        "store blobs on half of the voters",
+        "a blob is acknowledged when a majority of the voters has it",
+        (
+            Edit(
+                "raftd/scheduler/reads/blob_replication.py", "len(voters) // 2 + 1", "(len(voters) + 1) // 2"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/blobs/test_cluster.py",),
+    ),
+    Mutant(
+        "promote a learner before the blobs are copied",
+        "a member is replaced only when others have its blobs",
+        (
+            Edit(
+                "raftd/leader/membership.py",
+                "await self._decommission(member.replaces, member.name, None)",
+                "pass",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_membership.py",),
+    ),
+    Mutant(
+        "believe recorded holders when a member leaves",
+        "a copy counts only if it was verified during the change",
+        (Edit(DEPARTURES, "blob.ref.digest: blob.holders async", "blob.ref.digest: () async"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_decommission.py",),
+    ),
+    Mutant(
+        "let a living member leave with one copy elsewhere",
+        "a majority of the next voters has each blob of a member that leaves",
+        (Edit(DEPARTURES, "1 if name in unreachable else quorum_size(voters)", "1"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_decommission.py",),
+    ),
+    Mutant(
+        "count copies on a voter that has just died",
+        "only voters that answer count when a member leaves",
+        (Edit(DEPARTURES, "[peer for peer in voters if peer not in unreachable]", "voters"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_decommission.py",),
+    ),
+    Mutant(
+        "stay the holder of a lost copy",
+        "a blob without copies is reported as lost",
+        (Edit(CLUSTER, "await self._drop(lost)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_blob_gc.py",),
+    ),
+    Mutant(
+        "delete the first copy of a slow store",
+        "no copy is deleted while its blob is being stored",
+        (Edit(ROUND, "await self._renew(node)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/blobs/test_slow_transfers.py",),
+    ),
+    Mutant(
+        "let large blobs fill the disk",
+        "blobs leave a reserve for the log",
+        (Edit("raftd/blobs/disk.py", "self._check_space(len(frame))", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/blobs/test_disk.py",),
+    ),
+)

@@ -1,0 +1,31 @@
+"""All mutants, in the order in which they are tested and shown."""
+
+from __future__ import annotations
+
+from tests.verification.mutants import (
+    authorization,
+    blobs,
+    clients,
+    elections,
+    membership,
+    node,
+    recovery,
+    replication,
+    scheduler_rules,
+    scheduling,
+    storage,
+)
+
+MUTANTS = (
+    *elections.MUTANTS,
+    *replication.MUTANTS,
+    *membership.MUTANTS,
+    *storage.MUTANTS,
+    *blobs.MUTANTS,
+    *node.MUTANTS,
+    *recovery.MUTANTS,
+    *scheduling.MUTANTS,
+    *scheduler_rules.MUTANTS,
+    *clients.MUTANTS,
+    *authorization.MUTANTS,
+)

@@ -1,0 +1,96 @@
+"""Mutants of what clients rely on: a task runs once, its result is its own, and a backup has all that was accepted."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import TESTS, Edit, Mutant
+
+SESSIONS = "raftd/leader/attach/manager.py"
+
+MUTANTS = (
+    Mutant(
+        "keep the stream of an unreachable node",
+        "an unreachable node compares its attempts with the record before it gets a lease",
+        (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_leadership.py",),
+    ),
+    Mutant(
+        "accept the end of an attempt from any node",
+        "only the node of an attempt reports its end",
+        (
+            Edit(
+                "raftd/leader/attach/results.py",
+                "a.token == report.token and a.node == name",
+                "a.token == report.token",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/attach/test_sessions.py",),
+    ),
+    Mutant(
+        "give a refused call a new request id",
+        "a call has one request id, however often it is sent",
+        (
+            Edit(
+                "raftctl/client/calls/core.py",
+                "        elif error.retryable:\n",
+                '        elif error.retryable:\n            self._sent.pop(call.request_id).request_id = ""\n',
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_core.py",),
+    ),
+    Mutant(
+        "ignore a renewal for slots that have outlived a lease",
+        "while the node has a lease, the supervisor kills no slot because of an earlier one",
+        (Edit("raftd/executor/supervisor.py", "slot.lease_expired = False", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/executor/test_supervisor.py",),
+    ),
+    Mutant(
+        "take the state for a backup before it is up to date",
+        "a backup contains everything that was acknowledged before it began",
+        (
+            Edit(
+                "raftd/backup/create.py",
+                "await self._read_barrier()\n        state = self._state()\n",
+                "state = self._state()\n        await self._read_barrier()\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/backup/test_create.py",),
+    ),
+    Mutant(
+        "send a cancelled chunk again",
+        "calls whose task was cancelled do not run",
+        (
+            Edit(
+                "raftctl/client/calls/chunks.py",
+                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(members) == 1",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_chunks.py",),
+    ),
+    Mutant(
+        "send the calls of a cancelled chunk again singly",
+        "calls whose task was cancelled do not run",
+        (
+            Edit(
+                "raftctl/client/calls/chunks.py",
+                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(members) == 1",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_chunks.py",),
+    ),
+    Mutant(
+        "go on with a chunk in a forked child",
+        "each call of a chunk runs once",
+        (Edit("raftd/tasks/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_chunks.py",),
+    ),
+)

@@ -1,0 +1,209 @@
+"""Mutants of ``raftd.raft``: rules of terms, votes and roles."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import SIMULATOR, SOAK, TESTS, Edit, Mutant, blind
+
+ELECTION = "raftd/raft/election.py"
+STATE = "raftd/raft/raft_state.py"
+CORE = "raftd/raft/core.py"
+LEADER = "raftd/raft/leader.py"
+WHERE = (SIMULATOR, SOAK, TESTS)
+TESTED = ("tests/raftd/raft/test_elections.py",)
+
+MUTANTS = (
+    Mutant(
+        "vote without comparing the logs",
+        "only a candidate whose log is at least as up-to-date gets a vote (§5.4.1)",
+        (
+            Edit(
+                ELECTION,
+                "granted = may_vote and state.log.is_up_to_date(message.last_log_index, message.last_log_term)",
+                "granted = may_vote",
+            ),
+        ),
+        focus="short terms",
+    ),
+    Mutant(
+        "vote twice in a term",
+        "a node votes once in a term",
+        (
+            Edit(
+                ELECTION,
+                "or (state.vote == NO_NODE and state.leader == NO_NODE)",
+                "or state.role is Role.FOLLOWER",
+            ),
+            blind("role"),
+        ),
+        focus="short terms",
+    ),
+    Mutant(
+        "forget the vote in a restart",
+        "a node knows its vote after a crash",
+        (
+            Edit(
+                STATE,
+                "self.vote: NodeId = hard_state.vote if self.term == hard_state.term else NO_NODE",
+                "self.vote: NodeId = NO_NODE",
+            ),
+            blind("role"),
+        ),
+        focus="short terms",
+    ),
+    Mutant(
+        "keep the vote in the next term",
+        "in a new term, a node has not voted yet",
+        (Edit(STATE, "            self.vote = NO_NODE\n", ""), blind("role")),
+    ),
+    Mutant(
+        "a pre-vote changes the vote",
+        "a pre-vote promises nothing and changes nothing (thesis §9.6)",
+        (
+            Edit(
+                ELECTION,
+                "if granted and not message.pre_vote and state.vote != message.sender:",
+                "if granted and state.vote != message.sender:",
+            ),
+            blind("role"),
+        ),
+    ),
+    Mutant(
+        "send a vote before it is durable",
+        "a vote is sent only when it is on the disk",
+        (
+            Edit(
+                ELECTION,
+                "    state.send_when_durable(\n        RequestVoteReply(",
+                "    state.send(\n        RequestVoteReply(",
+            ),
+        ),
+    ),
+    Mutant(
+        "lead before its own vote is durable",
+        "a candidate counts its own vote only when it is on the disk",
+        (
+            Edit(
+                ELECTION,
+                "    # `own_vote_durable` counts the self-vote once it is persisted.\n",
+                "    _on_vote_result(state, state.tracker.record_vote(state.id, granted=True))\n",
+            ),
+            blind("role"),
+        ),
+    ),
+    Mutant(
+        "count a late pre-vote",
+        "a pre-vote counts only for the term for which it was requested",
+        (Edit(ELECTION, "if state.role is expected and not is_stale:", "if state.role is expected:"),),
+        checks=(TESTS,),
+        tests=TESTED,
+    ),
+    Mutant(
+        "do not reset the election timer when granting a vote",
+        "a voter waits a whole election timeout for the candidate that it voted for (the paper, §5.2)",
+        (
+            Edit(
+                ELECTION,
+                "        state.become_follower(state.term, NO_NODE, Event.VOTE_GRANTED)\n"
+                "        state.reset_election_timer()\n",
+                "        state.become_follower(state.term, NO_NODE, Event.VOTE_GRANTED)\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=TESTED,
+    ),
+    Mutant(
+        "campaign without a new term",
+        "every election has its own term",
+        (Edit(ELECTION, "    state.term += 1\n", "    state.term = max(1, state.term)\n"), blind("role")),
+    ),
+    Mutant(
+        "keep the leader as a pre-candidate",
+        "pre-candidates clear their leader, or a cluster may stay without one",
+        (
+            Edit(
+                ELECTION,
+                "    # no new leader could be elected.\n    state.leader = NO_NODE\n",
+                "    # no new leader could be elected.\n",
+            ),
+            blind("role"),
+        ),
+        tests=TESTED,
+    ),
+    Mutant(
+        "refuse candidates while campaigning",
+        "a node that campaigns itself does not refuse other candidates because of its former leader",
+        (
+            Edit(
+                STATE,
+                "            and self.leader != NO_NODE\n"
+                "            and (self.role is Role.LEADER or self.election_elapsed < self.config.election_ticks)\n",
+                "            and self.role is not Role.LEADER\n            and self.term > 0\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "vote while the leader is active",
+        "a node that hears from its leader ignores vote requests and pre-vote requests (thesis §6.2)",
+        (
+            Edit(
+                STATE,
+                "            self.config.check_quorum\n            and self.leader",
+                "            False\n            and self.leader",
+            ),
+        ),
+        checks=WHERE,
+        tests=TESTED,
+    ),
+    Mutant(
+        "do not answer an old leader",
+        "a leader with a lower term gets an answer, or a node with a higher term could never rejoin",
+        (Edit(CORE, "        _reject_stale(state, message)\n        return\n", "        return\n"),),
+    ),
+    Mutant(
+        "stay leader without a quorum",
+        "a leader steps down if a quorum does not answer",
+        (Edit(LEADER, "if not state.tracker.quorum_is_active() and config.check_quorum:", "if False:"),),
+        checks=WHERE,
+        tests=TESTED,
+    ),
+    Mutant(
+        "stay leader with a stalled disk",
+        "a leader steps down if its own disk does not write: its heartbeats alone would keep it leader",
+        (
+            Edit(
+                LEADER,
+                "if stall_ticks and stalled_since is not None",
+                "if False and stalled_since is not None",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/raft/test_durability.py", "tests/raftd/raft/test_elections.py"),
+    ),
+    Mutant(
+        "campaign with a stalled disk",
+        "a node that cannot store its own vote does not increase the term repeatedly",
+        (
+            Edit(
+                STATE,
+                "return start_tick is not None and self.ticks - start_tick >= ticks",
+                "return False",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/raft/test_durability.py",),
+    ),
+    Mutant(
+        "restart with a lower term than the log after a torn write",
+        "the node's term is never lower than the term of its last entry",
+        (Edit(STATE, "self.term = max(hard_state.term, self.log.last_term)", "self.term = hard_state.term"),),
+        # The error needs a crash that keeps a new entry, but loses the node's new term. A unit test has such a crash.
+        # It cannot happen in the simulator, where the log writes both in one record, and it is rare in the soak test.
+        checks=(TESTS,),
+        tests=("tests/raftd/raft/test_durability.py",),
+    ),
+    Mutant(
+        "send a term that is not durable",
+        "a term is sent only when a crash cannot undo it",
+        (Edit(STATE, "if message.term <= self.durability.term:", "if True:"), blind("role")),
+    ),
+)

@@ -1,0 +1,501 @@
+"""Mutants of ``raftd.node``, ``raftd.executor``, ``raftd.codec`` and ``raftd.services``.
+
+They break rules of the node's main loop, its reads and snapshots, and the executors' leases.
+"""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
+
+WRITES = "raftd/node/log_writer.py"
+SESSIONS = "raftd/leader/attach/manager.py"
+APPLIER = "raftd/node/applier.py"
+CODEC = "raftd/codec/snapshot.py"
+NODE_SNAPSHOTS = "raftd/node/snapshots.py"
+LEASES = "raftd/scheduler/state/attach.py"
+SLOTS = "raftd/executor/slot_core.py"
+WHERE = (SIMULATOR, TESTS)
+LOOP_TESTS = (
+    "tests/raftd/node/test_log_writer.py",
+    "tests/raftd/node/test_loop.py",
+    "tests/raftd/node/test_raft_node.py",
+)
+CODEC_TESTS = ("tests/raftd/codec/test_snapshot.py", "tests/raftd/scheduler/test_histories.py")
+SLOT_TESTS = ("tests/raftd/executor/test_slot_core.py",)
+BOOT_TESTS = ("tests/raftd/node/test_startup.py",)
+CHANGE_TESTS = ("tests/raftd/node/test_reconfiguration.py",)
+
+MUTANTS = (
+    Mutant(
+        "count the time of a sleep after the messages that ended it",
+        "ticks that passed before a message arrived are counted before it",
+        (
+            Edit(
+                "raftd/node/loop.py",
+                "        if elapsed.quiet:\n"
+                "            self.raw.skip_ticks(elapsed.quiet)\n"
+                "        self._process_durable()\n"
+                "        self._process_messages()\n",
+                "        self._process_durable()\n"
+                "        self._process_messages()\n"
+                "        if elapsed.quiet:\n"
+                "            self.raw.skip_ticks(elapsed.quiet)\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=LOOP_TESTS,
+    ),
+    Mutant(
+        "count calls of Submit that have ended",
+        "a call counts towards the limit only until it ends",
+        (
+            Edit(
+                "raftd/services/scheduler/submissions.py",
+                "            self._in_flight -= request_count\n",
+                "            pass\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/scheduler/test_service.py",),
+    ),
+    Mutant(
+        "send before the write is done",
+        "messages that depend on a write are sent after it (ready.py, step 3)",
+        (
+            Edit(
+                WRITES,
+                "        if ready.entries or ready.must_sync or ready.messages_after_persist:\n",
+                "        self._send(ready.messages_after_persist)\n"
+                "        if ready.entries or ready.must_sync or ready.messages_after_persist:\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=LOOP_TESTS,
+    ),
+    Mutant(
+        "apply an entry twice",
+        "an entry is applied once",
+        (
+            Edit(
+                APPLIER,
+                "            outcome = self.machine.apply(entry.index, batch)\n",
+                "            self.machine.apply(entry.index, batch)\n"
+                "            self.machine.state.applied_index -= 1\n"
+                "            outcome = self.machine.apply(entry.index, batch)\n",
+            ),
+        ),
+        checks=WHERE,
+    ),
+    Mutant(
+        "answer a read before it is applied",
+        "a confirmed read waits until this node has applied its index",
+        (
+            Edit(
+                "raftd/node/proposals.py",
+                "while self._confirmed and self._confirmed[0][0] <= index:",
+                "while self._confirmed:",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_components.py",),
+    ),
+    Mutant(
+        "serve before its own no-op is applied",
+        "a leader serves clients after it has applied an entry of its own term",
+        (Edit("raftd/node/role.py", "            and applied_term == term\n", ""),),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_components.py",),
+    ),
+    Mutant(
+        "regard another leader's entry as its own",
+        "a proposal is answered only if the entry at its index has the same term",
+        (
+            Edit(
+                "raftd/node/proposals.py", "        if entry.term != term:\n", "        if entry.term < 0:\n"
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_components.py",),
+    ),
+    Mutant(
+        "renew the leases of executors without a quorum",
+        "an executor's lease is renewed only after a quorum has confirmed heartbeats that the leader sent later",
+        (
+            Edit(
+                SESSIONS,
+                "        await self._member.node.read_index(timeout=",
+                "        0 and await self._member.node.read_index(timeout=",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_leadership.py",),
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "declare a node lost before its lease ends",
+        "the leader waits longer than the lease of the executor",
+        (
+            Edit(
+                LEASES,
+                "return self.with_margin_ms(self.lease_ms)",
+                "return self.lease_ms // 2",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_leases.py",),
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "count the leader's own pauses as silence of a node",
+        "heartbeats may have been waiting while the leader's event loop was blocked",
+        (Edit(LEASES, "        self._stalls_ms += max(0, stall_ms)\n", ""),),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_leases.py", "tests/raftd/node/test_loop.py"),
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "renew the lease of a node that is being declared lost",
+        "after the loss of a node is proposed, its lease is never renewed",
+        (
+            Edit(
+                LEASES,
+                "if node in self._revoked or node not in self._deadlines:",
+                "if node not in self._deadlines:",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_leases.py",),
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "forget the leases of attempts when the leader changes",
+        "a new leader assumes that its predecessor has just renewed the leases of all attempts",
+        (
+            Edit(
+                "raftd/leader/leases.py",
+                "now_ms), self._attempt_leases(node.name))",
+                "now_ms))",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_leadership.py",),
+        focus="long attempts",
+    ),
+    Mutant(
+        "let the next attempt on a slot have the lease of the previous one",
+        "a slot process has the lease of an attempt only until it gets another attempt",
+        (
+            Edit(
+                "raftd/executor/slot_core.py",
+                "            self._port.set_slot_lease(slot.index, 0)\n",
+                "",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/executor/test_slot_core.py",),
+        focus="long attempts",
+    ),
+    Mutant(
+        "count the executor's lease from its renewal",
+        "an executor's lease begins when it sent the heartbeat",
+        (
+            Edit(
+                "raftd/executor/attach_loop.py",
+                "        deadline_ms = sent_ms + self.lease_ms\n",
+                "        deadline_ms = self._clock() + self.lease_ms\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/executor/test_components.py",),
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "send attempts to the slots without a lease",
+        "nothing starts on a node that has no valid lease",
+        (Edit(SLOTS, "        if self._port.now_ms() >= self._deadline_ms:\n            return\n", ""),),
+        checks=WHERE,
+        tests=SLOT_TESTS,
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "let the attempts in its queue crash with a slot",
+        "if a slot dies, only the attempt that has begun has crashed",
+        (
+            Edit(
+                SLOTS,
+                "with self._drained_queues(slot.sent):",
+                "with self._drained_queues([]):",
+            ),
+        ),
+        checks=WHERE,
+        tests=SLOT_TESTS,
+    ),
+    Mutant(
+        "kill the next attempt instead of one that has ended",
+        "a slot is killed only if it still runs the attempt that must end",
+        (Edit(SLOTS, "return bool(sent) and sent[-1] is attempt", "return bool(sent)"),),
+        checks=(TESTS,),
+        tests=SLOT_TESTS,
+    ),
+    Mutant(
+        "use the leader's wall clock for the cluster time",
+        "the cluster time does not depend on wall clocks (docs/internals/decisions/storage.md)",
+        (
+            Edit(
+                "raftd/node/clock.py",
+                "self._clock.monotonic_ms() - self._observed_at_ms",
+                "self._clock.wall_ms() - self._observed_at_ms",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_components.py",),
+    ),
+    Mutant(
+        "set the cluster's clock back to an entry that was left over",
+        "the cluster's clock never goes back",
+        (
+            Edit(
+                "raftd/node/clock.py", "cluster_time_ms > self.now_ms():", "cluster_time_ms > self._last_ms:"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_components.py",),
+    ),
+    Mutant(
+        "start an attempt again that has already ended",
+        "an attempt that has ended is not started again, even if its end is not recorded yet",
+        (
+            Edit(
+                "raftd/executor/attach_loop.py",
+                "if token not in running and token not in unacked and not is_stale(assignment)",
+                "if token not in running",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/executor/test_components.py",),
+    ),
+    Mutant(
+        "lose the request ids with a snapshot",
+        "a repeated request creates one task, also after a snapshot",
+        (Edit(CODEC, "            requests=(self._requests,),\n", "            requests=({},),\n"),),
+        checks=WHERE,
+        tests=CODEC_TESTS,
+    ),
+    Mutant(
+        "forget removed stores in a snapshot",
+        "a removed store cannot join again, also after a snapshot",
+        (
+            Edit(
+                "raftd/scheduler/state/replicated.py",
+                "state.removed_stores = frozenset(head.removed_stores)",
+                "state.removed_stores = frozenset()",
+            ),
+        ),
+        checks=WHERE,
+        tests=CODEC_TESTS,
+    ),
+    Mutant(
+        "restart the fencing tokens after a snapshot",
+        "fencing tokens only increase",
+        (
+            Edit(
+                "raftd/scheduler/state/replicated.py",
+                "state.token_counter = counters.token",
+                "state.token_counter = 0",
+            ),
+        ),
+        checks=WHERE,
+        tests=CODEC_TESTS,
+    ),
+    Mutant(
+        "give a snapshot a higher index than the applied state",
+        "a snapshot contains the state at its index",
+        (
+            Edit(
+                NODE_SNAPSHOTS,
+                "metadata = (self._applier.last_applied, ",
+                "metadata = (self._applier.last_applied + 1, ",
+            ),
+        ),
+        checks=WHERE,
+        tests=CHANGE_TESTS,
+    ),
+    Mutant(
+        "compact entries that no snapshot contains",
+        "only entries that a snapshot contains are removed from the log",
+        (
+            Edit(
+                "raftd/node/loop.py",
+                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index + kept_entries, 0, kept_bytes)",
+            ),
+        ),
+        checks=WHERE,
+        tests=CHANGE_TESTS,
+    ),
+    Mutant(
+        "keep no entries after a snapshot",
+        "a follower that lacks only a few entries gets them without a snapshot",
+        (
+            Edit(
+                "raftd/node/loop.py",
+                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, 0, kept_bytes)",
+            ),
+        ),
+        checks=WHERE,
+        tests=CHANGE_TESTS,
+    ),
+    Mutant(
+        "promote a learner that has not caught up",
+        "a learner becomes a voter only after it has caught up (thesis §4.2.1)",
+        (
+            Edit(
+                "raftd/leader/membership.py",
+                "            and target is not None\n            and peer.match_index >= target\n",
+                "",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/leader/test_membership.py",),
+    ),
+    Mutant(
+        "accept messages from a removed store",
+        "a removed store is refused",
+        (Edit("raftd/transport/admission.py", "if self._stores.is_removed(store_id):", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/rpc/test_identity.py",),
+    ),
+    Mutant(
+        "accept a stream from another cluster",
+        "Raft messages from another cluster never reach the core",
+        (
+            Edit(
+                "raftd/transport/admission.py",
+                "if sender.cluster_id != local.cluster_id:",
+                "if False:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/rpc/test_identity.py",),
+    ),
+    Mutant(
+        "accept a chunk with a wrong checksum",
+        "a snapshot that was damaged on the way is refused",
+        (
+            Edit(
+                "raftd/services/consensus.py",
+                "    if crc32(chunk.data) != chunk.crc32:\n",
+                "    if False:\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/transport/test_snapshot_sender.py", "tests/raftd/rpc/test_server.py"),
+    ),
+    Mutant(
+        "start with the initial configuration",
+        "the configuration in a snapshot replaces older ones",
+        (
+            Edit(
+                NODE_SNAPSHOTS,
+                "snapshot.configuration, snapshot, members)",
+                "Configuration(tuple(member.store_id for member in state.genesis.members)), snapshot, members)",
+            ),
+        ),
+        checks=WHERE,
+        tests=BOOT_TESTS,
+    ),
+    Mutant(
+        "report success if the node was removed before the start",
+        "a removed store cannot start again",
+        (Edit("raftd/node/membership_monitor.py", "if self._was_removed or 0 <", "if 0 <"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_membership_monitor.py",),
+    ),
+    Mutant(
+        "start with a state that differs from the snapshot",
+        "a snapshot contains the state at its index",
+        (Edit(NODE_SNAPSHOTS, "    if state.applied_index != snapshot.index:\n", "    if False:\n"),),
+        checks=WHERE,
+        tests=BOOT_TESTS,
+    ),
+    Mutant(
+        "accept a snapshot that differs from its announcement",
+        "a snapshot contains the state at its index",
+        (
+            Edit(
+                NODE_SNAPSHOTS,
+                "if state.applied_index != self._announcement.snapshot.index:",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_snapshots.py",),
+    ),
+    Mutant(
+        "begin a snapshot while stopping",
+        "a node that is stopping begins no new snapshot",
+        (
+            Edit(
+                NODE_SNAPSHOTS,
+                "if self._closed or self._save_task is not None:",
+                "if self._save_task is not None:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_reconfiguration.py",),
+    ),
+    Mutant(
+        "continue to run on an old copy of a directory",
+        "a node on a copied or restored directory is detected and stops",
+        (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (local", "and 0 > (local"),),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_membership_monitor.py",),
+    ),
+    Mutant(
+        "stop a removed node before the others know about its removal",
+        "a removed node runs until a majority of the remaining nodes knows about its removal",
+        (Edit("raftd/node/membership_monitor.py", "> len(voters) // 2", "> 0"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/node/test_membership_monitor.py",),
+    ),
+    Mutant(
+        "contact only peers without a connection",
+        "a node that was removed while it is connected must learn that too",
+        (
+            Edit(
+                "raftd/transport/raft_sender.py",
+                "        self.send(())\n",
+                "        if not self.connected:\n            self.send(())\n",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/transport/test_raft_sender.py",),
+    ),
+    Mutant(
+        "keep sending to the first members",
+        "the peers change with the membership",
+        (
+            Edit(
+                "raftd/node/membership_monitor.py",
+                "if members and members != peers:",
+                "if members and not peers:",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/node/test_membership_monitor.py",),
+    ),
+    Mutant(
+        "count a receipt for all batches before it",
+        "a follower sends only a few batches that its leader has not read",
+        (
+            Edit(
+                "raftd/transport/raft_sender.py",
+                "unacked_count -= BATCHES_PER_RECEIPT",
+                "unacked_count = 0",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/transport/test_raft_sender.py",),
+    ),
+)

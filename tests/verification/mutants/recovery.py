@@ -1,0 +1,129 @@
+"""Mutants of the rules for copies of data directories, and for what is left after a majority of the disks is lost."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import TESTS, Edit, Mutant
+
+CONSENSUS = "raftd/services/consensus.py"
+STARTS = "raftd/storage/start_history.py"
+ASKING = "raftd/app/rollback_check.py"
+MOVING = "raftd/app/relocation_check.py"
+CHOICE = "raftd/backup/log_merge.py"
+RECOVERING = "raftd/backup/recover.py"
+PEER_TESTS = "tests/raftd/transport/test_duplicate_stores.py"
+DIRECTORY_TESTS = "tests/raftd/storage/test_directory.py"
+MOVING_TESTS = "tests/raftd/app/test_relocation_check.py"
+CHOICE_TESTS = "tests/raftd/backup/test_salvage.py"
+RECOVERING_TESTS = "tests/raftd/backup/test_recover.py"
+
+
+def _mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
+    return Mutant(name, breaks, (edit,), checks=(TESTS,), tests=(tests,))
+
+
+MUTANTS = (
+    _mutant(
+        "forget stale incarnations after a restart",
+        "an old copy gets no vote counted, also from nodes that have restarted",
+        Edit(
+            CONSENSUS,
+            "header.incarnation < start.incarnation",
+            "False",
+        ),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "compare only the incarnations of a store",
+        "a store must show the latest start that a member knows",
+        Edit(CONSENSUS, "start.nonce not in (0, header.start, header.shown_start)", "False"),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "take a delayed header for that of a copy",
+        "a sender is refused only for a start that was known when it connected",
+        Edit(
+            CONSENSUS,
+            "if _is_missing_start(header, known_start):",
+            "if _is_missing_start(header, self._starts.latest(sender.store_id)):",
+        ),
+        PEER_TESTS,
+    ),
+    _mutant(
+        "count a start as noted although the write has failed",
+        "the start of a sender is durable before its messages are handled",
+        Edit(
+            STARTS,
+            "        self._write(STARTS_FILE,",
+            "        self._incarnations, self._nonces = incarnations, nonces\n        self._write(STARTS_FILE,",
+        ),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "keep only the latest own start",
+        "a store can show each of its starts",
+        Edit(STARTS, "starts=self.own_nonces)", "starts={nonce: self.own_nonces[nonce]})"),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "ignore the inode of the incarnation file",
+        "a copy that was written over its original is refused",
+        Edit("raftd/storage/identity.py", " and not is_restored:", ":"),
+        DIRECTORY_TESTS,
+    ),
+    _mutant(
+        "do not ask members that only the answers name",
+        "all members confirm a copy, also those that it does not know",
+        Edit(ASKING, "if node.store_id not in peers}", "if False}"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "wait for a member that an answer calls removed",
+        "a node that was down during a removal can be moved",
+        Edit(ASKING, "removed |= report.removed_stores", "pass"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "answer without the starts on disk while waiting",
+        "a member that waits refuses the same copies as one that runs",
+        Edit(MOVING, "start = directory.starts.latest(store_id)", "start = Start()"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "take the members of a copy from its whole log",
+        "the committed members confirm a copy",
+        Edit(MOVING, "recovered.hard_state.commit", "recovered.last_index"),
+        MOVING_TESTS,
+    ),
+    _mutant(
+        "recover the log with the highest term",
+        "no entry is lost that one of the disks knows to be committed",
+        Edit(CHOICE, " if graph.is_viable(log.last)", ""),
+        CHOICE_TESTS,
+    ),
+    _mutant(
+        "recover entries that follow an impossible one",
+        "a log is left out from where it contradicts a committed entry",
+        Edit(CHOICE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
+        CHOICE_TESTS,
+    ),
+    _mutant(
+        "count learners for the majority of a recovery",
+        "a recovery is refused only if the voters can elect a leader",
+        Edit(
+            RECOVERING,
+            "if has_quorum(config, usable):",
+            "if len(usable) > len(config.voters) // 2:",
+        ),
+        RECOVERING_TESTS,
+    ),
+    _mutant(
+        "judge a recovery by members that are not committed",
+        "a recovery is refused only if the committed voters can elect a leader",
+        Edit(
+            RECOVERING,
+            "_replay(fs, stores, merged, commit)",
+            "_replay(fs, stores, merged, merged.last.index)",
+        ),
+        RECOVERING_TESTS,
+    ),
+)

@@ -1,0 +1,395 @@
+"""Mutants of ``raftd.scheduler``: rules of dependencies, the queue, slots, nodes, settings and deleted tasks."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
+
+ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
+DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
+INDEXES = "raftd/scheduler/state/indexes.py"
+REGISTRATION = "raftd/scheduler/rules/nodes.py"
+SLOTS = "raftd/scheduler/state/node_slots.py"
+CREATION = "raftd/scheduler/rules/task_creation.py"
+SUBMISSION = "raftd/scheduler/rules/submission.py"
+WHERE = (SIMULATOR, TESTS)
+DEPENDENCY_TESTS = ("tests/raftd/scheduler/rules/test_dependencies.py",)
+NODE_TESTS = (
+    "tests/raftd/scheduler/rules/test_node_operations.py",
+    "tests/raftd/scheduler/planning/test_placement.py",
+)
+PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
+QUEUE_TESTS = ("tests/raftd/scheduler/planning/test_queue.py",)
+RESERVATION_TESTS = ("tests/raftd/scheduler/rules/test_prefetch.py",)
+SLOT_TESTS = ("tests/raftd/scheduler/rules/test_multi_slot.py",)
+WAITING_TESTS = ("tests/raftd/scheduler/rules/test_nested_waits.py",)
+
+DEPENDENCIES_AND_QUEUE = (
+    Mutant(
+        "ignore a failed dependency",
+        "a task is cancelled if its dependency does not succeed",
+        (Edit(DEPENDENCIES, "if not _is_met(condition, upstream):", "if False:"),),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "cancel only direct dependents",
+        "a failure cancels the whole chain of dependents",
+        (Edit(DEPENDENCIES, "for upstream in ctx.finished:", "for upstream in tuple(ctx.finished):"),),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "ignore dependencies that have failed before the submission",
+        "dependencies that have ended are resolved at the submission",
+        (
+            Edit(
+                SUBMISSION,
+                "    if resolution.cancel_reason:\n        finish_pending(ctx, task,",
+                "    if False:\n        finish_pending(ctx, task,",
+            ),
+        ),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "require success of every dependency",
+        'a dependency with the condition "any" is met by a failure too',
+        (
+            Edit(
+                DEPENDENCIES,
+                "elif not _is_met(dep.condition, target):",
+                "elif not _succeeded(target):",
+            ),
+        ),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "do not update the dependents of a job",
+        "the end of a job releases its dependents",
+        (
+            Edit(
+                "raftd/scheduler/state/replicated.py",
+                "if change is JobChange.FINISHED and (self.state.indexes.dependents or job.returned):",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "accept a cycle",
+        "a graph with a cycle is refused",
+        (
+            Edit(
+                SUBMISSION,
+                "    if cycle:\n",
+                "    if False:\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/scheduler/rules/test_graphs.py",),
+    ),
+    Mutant(
+        "place a task with unmet dependencies",
+        "a task does not start before its dependencies have ended, even if the leader asks for it",
+        (
+            Edit(
+                ATTEMPTS,
+                "    if task.after:\n        return _retryable",
+                "    if False:\n        return _retryable",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "leave dependencies out of the digest",
+        "requests with different dependencies are different requests",
+        (
+            Edit(
+                "raftd/scheduler/rules/request_ids.py",
+                '_digest("submit", normalize_spec(spec), array, tuple(after))',
+                '_digest("submit", normalize_spec(spec), array)',
+            ),
+        ),
+        checks=WHERE,
+        tests=DEPENDENCY_TESTS,
+    ),
+    Mutant(
+        "ignore the delay",
+        "a task does not start before its delay has passed",
+        (Edit(CREATION, "MAX_TIME_MS) if spec.delay_ms else 0\n", "MAX_TIME_MS) if False else 0\n"),),
+        checks=WHERE,
+        tests=QUEUE_TESTS,
+    ),
+    Mutant(
+        "expire a task that has started before",
+        "the queue timeout applies to the first attempt only",
+        (
+            Edit(
+                INDEXES,
+                "if any(attempt.occupied_at_ms or attempt.started_at_ms for attempt in task.attempts):",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=QUEUE_TESTS,
+    ),
+    Mutant(
+        "reverse ageing",
+        "a task that has waited longer goes before one with a slightly higher priority",
+        (
+            Edit(
+                INDEXES,
+                "task.submitted_at_ms - task.spec.priority * ageing_ms",
+                "-task.submitted_at_ms - task.spec.priority * ageing_ms",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=QUEUE_TESTS,
+    ),
+)
+
+RESERVATIONS = (
+    Mutant(
+        "place a task of a repeated submission",
+        "a submission starts its task at once only if it has created the task, not if it is a repetition",
+        (
+            Edit(
+                ATTEMPTS,
+                "if not isinstance(reply, Accepted) or reply.duplicate:",
+                "if not isinstance(reply, Accepted):",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "give a promoted attempt a new token",
+        "a reserved attempt keeps its token when it becomes the running one",
+        (
+            Edit(
+                ATTEMPTS,
+                "        occupied_at_ms=ctx.now_ms,\n        reason=",
+                "        occupied_at_ms=ctx.now_ms,\n"
+                "        token=FencingToken(attempt.token.epoch, attempt.token.counter + 1),\n        reason=",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "promote the last reservation",
+        "reserved attempts run in the order of their reservations",
+        (Edit(SLOTS, "queue.pop(0)", "queue.pop()"),),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "charge a reserved task for the loss of its node",
+        "the loss of a node uses up no retry of a task that only waited for its slot there",
+        (
+            Edit(
+                ATTEMPTS,
+                "if outcome is AttemptOutcome.LOST and task.state is TaskState.RESERVED:",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "charge a withdrawn task",
+        "a withdrawal uses up no retry of the task",
+        (
+            Edit(
+                ATTEMPTS,
+                "AttemptOutcome.WITHDRAWN: Charge.NOTHING,",
+                "AttemptOutcome.WITHDRAWN: Charge.RETURN,",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "withdraw a running attempt",
+        "only reserved attempts are withdrawn",
+        (
+            Edit(
+                "raftd/scheduler/rules/cancellation.py",
+                "if command.reason is StopReason.WITHDRAWN and task.state is not TaskState.RESERVED:",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "forget the reserved tasks of a lost node",
+        "the reserved tasks of a lost node return to the queue",
+        (
+            Edit(
+                REGISTRATION,
+                "for task_id in node.task_ids if task_id not in exclude",
+                "for task_id in node.occupants if task_id not in exclude",
+            ),
+        ),
+        checks=WHERE,
+        tests=RESERVATION_TESTS,
+    ),
+    Mutant(
+        "free only the first of several slots",
+        "the end of a task frees all of its slots",
+        (
+            Edit(
+                SLOTS,
+                "for slot in slots:\n                self.executing[slot] = None",
+                "for slot in slots[:1]:\n                self.executing[slot] = None",
+            ),
+        ),
+        checks=WHERE,
+        tests=SLOT_TESTS,
+    ),
+    Mutant(
+        "start a task on the slot of one that has waited and goes on",
+        "an added slot is free only while a task waits",
+        (Edit(SLOTS, "return sum(busy) + count <= self.node.slots", "return True"),),
+        checks=(TESTS,),
+        tests=WAITING_TESTS,
+    ),
+    Mutant(
+        "reserve a task behind one that waits",
+        "no task is reserved behind one that may wait for it",
+        (Edit(ATTEMPTS, "if running_id in slots.waiting:", "if False:"),),
+        checks=(TESTS,),
+        tests=WAITING_TESTS,
+    ),
+    Mutant(
+        "reserve a slot of a task that has several",
+        "no task is reserved on a slot of a task that has several",
+        (
+            Edit(
+                ATTEMPTS,
+                "if running_id is not None and state.tasks[running_id].attempts[-1].extra_slots:",
+                "if False:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=RESERVATION_TESTS,
+    ),
+)
+
+OPERATIONS = (
+    Mutant(
+        "place a task on a cordoned node",
+        "a cordoned node gets no new tasks",
+        (
+            Edit(
+                ATTEMPTS,
+                "if node.eligibility is not Eligibility.READY:",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=NODE_TESTS,
+    ),
+    Mutant(
+        "forget a cordon in a restart",
+        "a cordon survives a restart of the node",
+        (
+            Edit(
+                REGISTRATION,
+                "eligibility=_initial_eligibility(state) if old is None else old.eligibility,",
+                "eligibility=Eligibility.READY,",
+            ),
+        ),
+        checks=WHERE,
+        tests=NODE_TESTS,
+    ),
+    Mutant(
+        "ignore required labels",
+        "a task runs only on nodes with its required labels",
+        (Edit(ATTEMPTS, "if (name, value) not in node.all_labels:", "if False:"),),
+        checks=WHERE,
+        tests=SLOT_TESTS,
+    ),
+    Mutant(
+        "charge a drained task",
+        "a drain uses up no retry of the task",
+        (Edit(ATTEMPTS, "if attempt.stopping is StopReason.DRAINED:", "if False:"),),
+        checks=WHERE,
+        tests=NODE_TESTS,
+    ),
+    Mutant(
+        "purge unfinished tasks",
+        "only ended tasks are purged",
+        (Edit("raftd/scheduler/rules/retention.py", "elif not task.state.terminal:", "elif False:"),),
+        checks=WHERE,
+        tests=PURGE_TESTS,
+    ),
+    Mutant(
+        "retry an unfinished task",
+        "only ended tasks are retried",
+        (Edit("raftd/scheduler/rules/retries.py", "if not task.state.terminal:", "if False:"),),
+        checks=WHERE,
+        tests=PURGE_TESTS,
+    ),
+    Mutant(
+        "keep half of a change of settings",
+        "either all settings of a command change or none",
+        (
+            Edit(
+                "raftd/scheduler/rules/settings.py",
+                "            return rejection\n        values[name]",
+                "            state.change_settings(replace(current, **values))\n"
+                "            return rejection\n        values[name]",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/scheduler/rules/test_settings.py",),
+    ),
+)
+
+NEEDS = (
+    Mutant(
+        "start a task beyond its limit",
+        "applying Occupy checks the named limits, whatever the leader has planned",
+        (Edit(ATTEMPTS, "limits[name].running) >= limit:", "limits[name].running) > limit:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+    ),
+    Mutant(
+        "give away the memory of running tasks",
+        "a node is never overbooked",
+        (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= needs.memory_mib\n", ""),),
+        checks=WHERE,
+        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+    ),
+    Mutant(
+        "count similar tasks once for their limit",
+        "a limit keeps its number as long as any task uses it",
+        (Edit(INDEXES, "task.spec.needs, count)", "task.spec.needs, 1)"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+    ),
+)
+
+STEERING = (
+    Mutant(
+        "cancel a job without its retries",
+        "a job includes its retries",
+        (Edit("raftd/scheduler/rules/cancellation.py", " + _stop_retries(ctx, target, reason)", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_pause_priority.py",),
+    ),
+    Mutant(
+        "place a paused task",
+        "a paused task gets no attempt, even if the leader has planned one before the pause",
+        (Edit(ATTEMPTS, "if task.spec.paused:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_pause_priority.py",),
+    ),
+)
+
+MUTANTS = (*DEPENDENCIES_AND_QUEUE, *RESERVATIONS, *OPERATIONS, *NEEDS, *STEERING)

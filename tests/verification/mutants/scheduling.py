@@ -1,0 +1,249 @@
+"""Mutants of ``raftd.scheduler`` that break rules for a single task on a single slot."""
+
+from __future__ import annotations
+
+from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
+
+ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
+MEMBERSHIP = "raftd/scheduler/rules/membership.py"
+REQUESTS = "raftd/scheduler/rules/request_ids.py"
+REGISTRATION = "raftd/scheduler/rules/nodes.py"
+RETURNED = "raftd/scheduler/rules/upstream_files.py"
+WHERE = (SIMULATOR, TESTS)
+ATTEMPT_TESTS = ("tests/raftd/scheduler/rules/test_occupy_vacate.py",)
+MEMBER_TESTS = ("tests/raftd/scheduler/rules/test_membership.py", "tests/raftd/scheduler/rules/test_nodes.py")
+NODE_TESTS = ("tests/raftd/scheduler/rules/test_nodes.py",)
+SUBMISSION_TESTS = (
+    "tests/raftd/scheduler/rules/test_submission.py",
+    "tests/raftd/scheduler/rules/test_retention.py",
+)
+
+MUTANTS = (
+    Mutant(
+        "accept an old token",
+        "an attempt ends only with its own token",
+        (
+            Edit(
+                ATTEMPTS,
+                "if attempt is None or attempt.number != command.attempt or attempt.token != command.token:",
+                "if attempt is None:",
+            ),
+        ),
+        checks=WHERE,
+        tests=ATTEMPT_TESTS,
+        focus="isolated leaders",
+    ),
+    Mutant(
+        "give two attempts one token",
+        "fencing tokens only increase",
+        (Edit(ATTEMPTS, "    state.token_counter += 1\n", ""),),
+        checks=WHERE,
+        tests=ATTEMPT_TESTS,
+    ),
+    Mutant(
+        "occupy an occupied slot",
+        "a slot has at most one running attempt",
+        (
+            Edit(
+                ATTEMPTS,
+                "        if slots.is_occupied(slot) and not (command.reserve and len(requested) == 1):\n",
+                "        if False:\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=ATTEMPT_TESTS,
+    ),
+    Mutant(
+        "start an attempt of a running task",
+        "a task has at most one current attempt",
+        (Edit(ATTEMPTS, "    if task.state is not TaskState.PENDING:\n", "    if task.state.terminal:\n"),),
+        checks=WHERE,
+        tests=ATTEMPT_TESTS,
+    ),
+    Mutant(
+        "place a task on another incarnation",
+        "a task does not start on a node that has restarted since the leader chose it",
+        (
+            Edit(
+                ATTEMPTS,
+                "if node.health is not Health.UP or node.incarnation != command.incarnation:",
+                "if node.health is not Health.UP:",
+            ),
+        ),
+        checks=WHERE,
+        tests=ATTEMPT_TESTS,
+    ),
+    Mutant(
+        "lose another incarnation",
+        "the report that a node is lost has no effect if the node has restarted since then",
+        (
+            Edit(
+                REGISTRATION,
+                "if node.incarnation != command.incarnation or node.health is Health.LOST:",
+                "if node.health is Health.LOST:",
+            ),
+        ),
+        checks=WHERE,
+        tests=NODE_TESTS,
+    ),
+    Mutant(
+        "forget the attempts of a lost node",
+        "the end of an incarnation ends its attempts",
+        (
+            Edit(
+                REGISTRATION,
+                "    ended_count = _end_attempts(ctx, node, reason, command.heard_ms, kept)\n",
+                "    ended_count = 0\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=NODE_TESTS,
+    ),
+    Mutant(
+        "forget request ids",
+        "a repeated request creates no further task",
+        (
+            Edit(
+                REQUESTS,
+                "record = ctx.state.requests.get(command.request_id)",
+                "record = None",
+            ),
+        ),
+        checks=WHERE,
+        tests=SUBMISSION_TESTS,
+    ),
+    Mutant(
+        "forget request ids too early",
+        "the record of a request id is kept until the id is too old to be accepted",
+        (
+            Edit(
+                REQUESTS,
+                "expires_at_ms=ctx.now_ms + ctx.state.settings.request_retention_ms,",
+                "expires_at_ms=ctx.now_ms,",
+            ),
+        ),
+        checks=WHERE,
+        tests=SUBMISSION_TESTS,
+    ),
+    Mutant(
+        "forget the request id of a task that is still listed",
+        "a request id does not count as new while its tasks are listed",
+        (
+            Edit(
+                "raftd/scheduler/rules/retention.py",
+                "        if _must_retain(state, oldest):\n",
+                "        if False:\n",
+            ),
+        ),
+        checks=WHERE,
+        tests=SUBMISSION_TESTS,
+    ),
+    Mutant(
+        "accept another request with a known id",
+        "two different requests with the same id are distinguished",
+        (Edit(REQUESTS, "        if record.digest != command.digest:\n", "        if False:\n"),),
+        checks=WHERE,
+        tests=SUBMISSION_TESTS,
+    ),
+    Mutant(
+        "accept a request that is too old",
+        "a request id that is older than the retention time is refused",
+        (
+            Edit(
+                REQUESTS,
+                "if command.created_ms and ctx.now_ms - command.created_ms > settings.request_retention_ms:",
+                "if False:",
+            ),
+        ),
+        checks=WHERE,
+        tests=SUBMISSION_TESTS,
+    ),
+    Mutant(
+        "use a random number of the replica",
+        "the result of an entry depends on the state and the entry only",
+        (
+            Edit(
+                ATTEMPTS,
+                "state.settings.crash_limit, ctx.random_u64)",
+                "state.settings.crash_limit, __import__('secrets').randbits(64))",
+            ),
+        ),
+        checks=WHERE,
+        tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
+    ),
+    Mutant(
+        "forget removed stores",
+        "a removed store cannot come back",
+        (
+            Edit(
+                MEMBERSHIP,
+                "    state.removed_stores |= {member.store_id for member in removed}\n",
+                "",
+            ),
+        ),
+        checks=WHERE,
+        tests=MEMBER_TESTS,
+    ),
+    Mutant(
+        "place tasks on a removed node",
+        "a removed node gets no new tasks",
+        (Edit(MEMBERSHIP, ", eligibility=Eligibility.DRAINING", ""),),
+        checks=WHERE,
+        tests=MEMBER_TESTS,
+    ),
+    Mutant(
+        "register a removed store",
+        "a removed store cannot come back",
+        (Edit(REGISTRATION, "    if command.store_id in state.removed_stores:\n", "    if False:\n"),),
+        checks=WHERE,
+        tests=MEMBER_TESTS,
+    ),
+    Mutant(
+        "add a removed store",
+        "a removed store cannot come back",
+        (Edit(MEMBERSHIP, "    if change.store_id in state.removed_stores:\n", "    if False:\n"),),
+        checks=WHERE,
+        tests=MEMBER_TESTS,
+    ),
+    Mutant(
+        "remove the last voter",
+        "at least one voter is left",
+        (Edit(MEMBERSHIP, "    if not any(is_voter.values()):\n", "    if False:\n"),),
+        checks=WHERE,
+        tests=MEMBER_TESTS,
+    ),
+    Mutant(
+        "merge submissions with other dependencies",
+        "merged submissions have the same result as single ones",
+        (
+            Edit(
+                "raftd/scheduler/rules/submit_batching.py",
+                "created_ms=0, spec=spec)",
+                "created_ms=0, spec=spec, after=())",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_submit_batching.py",),
+    ),
+    Mutant(
+        "accept a column without values",
+        "a rule refuses what it cannot apply",
+        (
+            Edit(
+                "raftd/scheduler/state/model/jobs.py", "int(0 < count == previous)", "int(count == previous)"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/verification/generated/test_generated.py",),
+    ),
+    Mutant(
+        "share files only with the same object",
+        "no result of a rule depends on whether equal records are one object",
+        (
+            Edit(RETURNED, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
+            Edit(RETURNED, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),
+        ),
+        checks=(TESTS,),
+        tests=("tests/verification/generated/test_generated.py",),
+    ),
+)

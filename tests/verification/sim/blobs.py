@@ -1,0 +1,219 @@
+"""The real blob stores of a node, with their replication and cleanup. ``copies`` has their invariants.
+
+Small blobs are on a simulated disk of their own, and large ones in a temporary directory. All times are a tenth of the
+real ones or less, so that blobs are deleted while a run still has faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from raftd.base.digests import digest_of
+from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.local import Chunk, LocalBlobs
+from raftd.blobs.packs import PackEntry, PackStore
+from raftd.blobs.quorum_write import TransferTimeouts
+from raftd.blobs.ref import SMALL_BLOB_BYTES
+from raftd.errors import NoLeader, Unavailable
+from raftd.leader.blob_repair import BlobRepairer
+from raftd.leader.decommission import Decommissioner
+from raftd.node.blob_directory import REQUEST_TIMEOUT_S, AppliedDirectory
+from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.node.member_context import MemberContext
+from raftd.scheduler.state.commands import Command, DropCopies, ForgetBlobs, RecordBlob
+from raftd.scheduler.state.model import BlobRecord, BlobRef
+from raftd.scheduler.state.replies import Recorded, Reply
+from tests.support.read_errors import FlakyFile
+from tests.verification.sim.disk import SimulatedDisk
+from tests.verification.sim.network import Host
+
+if TYPE_CHECKING:
+    from tests.verification.sim.machine import SimulatedNode
+
+T = TypeVar("T")
+
+LIMITS = TransferTimeouts(hedge_delay_s=0.2, stall_s=0.4, timeout_s=1.0, renew_interval_s=0.4)
+GRACE_S = 3.0
+INTERVAL_S = 30 / 16  # its parts are exact floats; with rounding errors, simulated time would stand still
+
+
+class BlobDisk:
+    """The blobs on one machine.
+
+    Attributes:
+        local: the blobs as the last process of the node has opened them.
+        is_lost: whether the disk is lost for good.
+        is_unreadable: whether reading a blob fails with EIO.
+    """
+
+    def __init__(self, path: Path, clock_ms: Callable[[], int]) -> None:
+        self._path = path
+        self._clock_ms = clock_ms
+        self._packs = SimulatedDisk()
+        self._packs.mkdir("/blobs")
+        self._packs.fsync_dir("/")
+        self.is_lost = False
+        self.is_unreadable = False
+        self._packs.is_unreadable = lambda _: self.is_unreadable
+        self.local = self.open()
+
+    def open(self) -> LocalBlobs:
+        """Open the blobs for a new process."""
+        files = DiskBlobs(
+            self._path,
+            sync=lambda _: None,
+            clock_ms=self._clock_ms,
+            free_bytes=lambda _: self._packs.available_bytes("/blobs"),
+            open_file=lambda path: FlakyFile(lambda: self.is_unreadable, path),
+        )
+        self.local = LocalBlobs(files, PackStore(self._packs, "/blobs/packs"))
+        return self.local
+
+    def power_off(self) -> None:
+        """Lose everything that was not synced."""
+        self._packs.power_off(lambda _: False, lambda _: 0)
+
+    def set_full(self, is_full: bool) -> None:
+        """Leave room only for the log, or for everything."""
+        self._packs.free_bytes = HEADROOM_BYTES if is_full else None
+
+    def damage(self, digest: str) -> None:
+        """Flip a bit in this disk's copy of a blob."""
+        if (place := self.local.packs.entry(digest)) is not None:
+            self._packs.flip_bit(_pack_path(place), 8 * place.offset)
+        if path := self._file(digest):
+            data = path.read_bytes()
+            path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
+
+    def is_intact(self, digest: str) -> bool:
+        """Return whether this disk has the bytes of a blob. The node does not learn the answer."""
+        found = [path.read_bytes()] if (path := self._file(digest)) else []
+        if (place := self.local.packs.entry(digest)) is not None:
+            found.append(self._packs.read(_pack_path(place))[place.offset : place.offset + place.size_bytes])
+        return not self.is_lost and digest in map(digest_of, found)
+
+    def _file(self, digest: str) -> Path | None:
+        return next(
+            filter(Path.exists, (self._path / folder / digest for folder in ("pinned", "cache"))), None
+        )
+
+
+def _pack_path(place: PackEntry) -> str:
+    return f"/blobs/packs/{place.pack_id:010}.pack"
+
+
+class NodeBlobs:
+    """The parts of one process that handle blobs, connected as ``raftd.app`` does.
+
+    It replaces the gRPC calls between them (``PeerBlobs``, ``Enter``), and gives the slots a store
+    (``BlobStore``).
+    """
+
+    def __init__(self, host: SimulatedNode) -> None:
+        self._host = host
+        self.local = host.machine.blob_disk.open()
+        directory = AppliedDirectory(host.state_machine, host.members, host.node)
+        self.cluster = ClusterBlobs(host.name, self.local, self, directory, self._enter, self._drop, LIMITS)
+
+    def duties(self, member: MemberContext) -> tuple[BlobRepairer, Decommissioner, BlobGarbageCollector]:
+        idle_ms = round(1000 * GRACE_S)
+        return (
+            BlobRepairer(member, max_backoff_s=6.0, lost_after_ms=10_000),
+            Decommissioner(member, idle_timeout_s=3.0),
+            BlobGarbageCollector(
+                member,
+                self._write_barrier,
+                interval_s=INTERVAL_S,
+                grace_s=GRACE_S,
+                unrecorded_ms=idle_ms,
+                idle_ms=2 * idle_ms,
+            ),
+        )
+
+    # Methods for the slots.
+
+    async def put(self, data: bytes, task_id: int) -> BlobRef:
+        return await self.cluster.put(data, task_id)
+
+    def upload_progress(self, task_id: int) -> tuple[int, int]:
+        return self.cluster.upload_progress(task_id)
+
+    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+        return await self.put(content_of(bytes(path)), task_id)
+
+    async def fetch(self, digest: str) -> Path:
+        return await self.cluster.fetch(digest)
+
+    # What ``raftd.services.blobs.BlobsService`` does.
+
+    async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
+        reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))
+        assert isinstance(reply, Recorded), reply
+        if holders and not reply.holders:
+            raise Unavailable("the holders have left the cluster")
+
+    async def _drop(self, digests: Sequence[str]) -> None:
+        await self._propose(DropCopies(self._host.name, tuple(digests)))
+
+    async def _write_barrier(self) -> None:
+        await self._propose(ForgetBlobs(()))
+        await self._host.node.read_barrier(timeout=REQUEST_TIMEOUT_S)
+
+    async def _propose(self, command: Command) -> Reply:
+        async def propose(leader: SimulatedNode) -> Reply:
+            return (await leader.node.propose([command], timeout=REQUEST_TIMEOUT_S))[0]
+
+        if not (leader := self._host.members.name_of(self._host.node.leader)):
+            raise NoLeader("no leader is known")
+        return await self._call(leader, propose)
+
+    # Methods of ``raftd.blobs.cluster.PeerBlobs``. All pieces travel in one message.
+
+    async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
+        sent = [piece async for piece in pieces]
+        await self._call(node, lambda other: other.blobs._receive(sent))
+
+    async def _receive(self, sent: Sequence[Chunk]) -> None:
+        async def pieces() -> AsyncIterator[Chunk]:
+            for piece in sent:
+                yield piece
+
+        await self.local.write(await self.local.receive_group(pieces()))
+
+    async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
+        for piece in await self._call(node, lambda other: other.blobs._send(digests)):
+            yield piece
+
+    async def _send(self, digests: Sequence[str]) -> list[Chunk]:
+        async with aclosing(self.local.send(await self.local.load(digests), "")) as pieces:
+            return [piece async for piece in pieces]
+
+    async def hold(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
+        return await self._call(node, lambda other: other.blobs.cluster.hold(group))
+
+    async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._call(node, lambda other: other.blobs.local.renew(refs))
+        except TimeoutError:
+            raise Unavailable("no answer") from None
+
+    async def _call(self, node: str, work: Callable[[SimulatedNode], Awaitable[T]]) -> T:
+        if node == self._host.name:
+            return await work(self._host)
+
+        def serve(host: Host) -> Awaitable[T]:
+            return work(cast("SimulatedNode", host))
+
+        world = self._host.world
+        return await world.network.between(self._host, world.by_name(node).store_id, serve)
+
+
+def content_of(path: bytes) -> bytes:
+    """Return the bytes of a simulated file. If its name begins with "large", it is not a small blob."""
+    return path + bytes(SMALL_BLOB_BYTES if path.startswith(b"large") else 0)

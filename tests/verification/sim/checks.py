@@ -1,0 +1,427 @@
+"""Consensus invariants, checked after every event: leaders, logs, commits, messages and applied entries.
+
+Each check names its invariant and looks only at what the event changed, because scanning all logs would be too slow.
+``ledger`` and ``books`` check the scheduler.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from raftd.node.clock import START_MS
+from raftd.raft.messages import (
+    AppendEntriesReply,
+    InstallSnapshotReply,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+)
+from raftd.raft.ready import Transition
+from raftd.raft.types import Configuration, Entry, EntryType, InvariantViolation, Role
+from raftd.scheduler.state.replies import Reply
+from raftd.storage.replay import RecoveredLog
+from tests.raftd.raft import invariants as core_invariants
+from tests.raftd.scheduler import invariants as state_invariants
+from tests.verification.sim.ledger import Ledger
+from tests.verification.sim.loop import Process
+from tests.verification.sim.plan import Plan
+from tests.verification.sim.reference_scheduler import Broken
+from tests.verification.sim.storage import Durable
+from tests.verification.sim.trace import Trace
+
+if TYPE_CHECKING:
+    from tests.verification.sim.machine import Machine, SimulatedNode
+
+STATE_HASH_EVERY = 64
+STATE_CHECK_EVERY = 24
+
+
+class Violation(AssertionError):
+    """A broken invariant.
+
+    Attributes:
+        invariant: its name.
+    """
+
+    def __init__(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
+        super().__init__(f"{invariant}: {what}")
+        self.invariant = invariant
+        self.__cause__ = cause
+
+
+def is_quorum(configuration: Configuration, stores: set[int]) -> bool:
+    """Return whether these stores are a majority of the voters, in both halves of a joint configuration."""
+    halves = [half for half in (configuration.voters, configuration.outgoing) if half]
+    return all(2 * len(stores.intersection(half)) > len(half) for half in halves)
+
+
+FASTEST_CLOCK = 1.005
+"""Highest rate of a monotonic clock in a run (``Faults._clock_rate``)."""
+
+
+class Checks:
+    """The consensus invariants of one run.
+
+    Attributes:
+        failure: the first broken invariant. ``after_event`` raises it later, because the code under test could catch
+            an exception that is raised at once.
+        on_leader: called with every node that has won an election.
+        commit_index: the highest index that any node has known to be committed.
+    """
+
+    def __init__(self, plan: Plan, trace: Trace) -> None:
+        self.failure: Violation | None = None
+        self.on_leader: Callable[[SimulatedNode], None] = lambda _: None
+        self.commit_index = 0
+        self.ledger = Ledger(plan, trace)
+        self._plan = plan
+        self._trace = trace
+        self._durable: dict[int, Durable] = {}
+        self._hosts: dict[int, SimulatedNode] = {}
+        self._by_process: dict[Process, SimulatedNode] = {}
+        self._leaders: dict[int, int] = {}
+        """Term -> store id of its leader."""
+        self._votes: dict[tuple[int, int], int] = {}
+        """(Voter, term) -> the candidate that got the vote, according to messages and the voter's disk."""
+        self._sent_term: dict[int, int] = {}
+        self._chains: dict[tuple[int, int], bytes] = {}
+        """(Index, term) -> hash of the log up to this entry."""
+        self._committed: list[bytes] = [b""]
+        """The hash of the log up to each committed entry, by index."""
+        self._committed_in: list[int] = [0]
+        """The term in which a node first knew that an entry is committed, by index."""
+        self._outcomes: list[int] = [0]
+        """The result of applying each entry, by index."""
+        self._states: dict[int, str] = {}
+        """The digest of the state after each entry for which it was computed, by index."""
+
+    # --- start and end of a node's process --------------------------------------------------------------------------
+
+    def installed(self, machine: Machine) -> None:
+        """Register a new machine, whose store contains entry 1."""
+        self._durable[machine.store_id] = machine.durable
+
+    def recovered(self, machine: Machine, found: RecoveredLog, newest: int) -> None:
+        """Check what a node recovered from its disk; ``newest`` is the last index of its snapshot, or 0."""
+        if found.torn_tail is not None:
+            self._trace.count("torn tail")
+        wrong = machine.durable.came_back(found, newest)
+        if wrong:
+            self.fail("DurableBeforeSend", f"{machine.name}: {wrong}")
+        term = found.hard_state.term
+        if term < self._sent_term.get(machine.store_id, 0):
+            self.fail(
+                "TermMonotone",
+                f"{machine.name} restarted in term {term}, but has already sent messages of a later term",
+            )
+
+    def begins(self, host: SimulatedNode, found: RecoveredLog) -> None:
+        """Record the log with which a node starts."""
+        host.chain = self._covered(host, found.base_index)
+        self._extend(host, found.entries)
+        self._hosts[host.store_id] = host
+        self._by_process[host.process] = host
+        host.seen_configuration = host.raw.state.configuration
+        if host.applier.last_applied:
+            self._trace.count("started from a snapshot")
+            self._restored(host)
+
+    def ends(self, host: SimulatedNode) -> None:
+        """Record that a node's process has ended."""
+        if self._hosts.get(host.store_id) is host:
+            del self._hosts[host.store_id]
+            del self._by_process[host.process]
+
+    # --- snapshots --------------------------------------------------------------------------------------------------
+
+    def installs(self, host: SimulatedNode, index: int) -> None:
+        """Record that a node is about to replace its log by a snapshot."""
+        self._trace.count("snapshot installed")
+        host.chain = self._covered(host, index)
+
+    def restored(self, host: SimulatedNode) -> None:
+        """Check a node's state after it has restored a snapshot."""
+        if not host.process.fenced:
+            self._restored(host)
+
+    def _restored(self, host: SimulatedNode) -> None:
+        """Check that the restored state equals the state after applying the same entries one by one."""
+        self.same_state(host)
+        try:
+            state_invariants.check(host.state)
+        except state_invariants.InvariantBroken as error:
+            self.fail("StateInvariants", str(error), error)
+
+    def _covered(self, host: SimulatedNode, index: int) -> list[bytes]:
+        if index >= len(self._committed):
+            self.fail(
+                "SnapshotEqualsReplay",
+                f"{host.name} has a snapshot up to {index}, but only {self.commit_index} is committed",
+            )
+            index = self.commit_index
+        return self._committed[: index + 1]
+
+    # --- logs, messages and roles -----------------------------------------------------------------------------------
+
+    def taken(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
+        """Check entries that a node has appended to its log."""
+        first = entries[0].index
+        cut = len(host.chain) - first
+        if cut > 0:
+            self._trace.count("truncated two or more entries" if cut > 1 else "truncated one entry")
+            self._watch_figure_8(host, first)
+            if first <= host.seen_commit:
+                self.fail(
+                    "LeaderComplete",
+                    f"{host.name} replaces entry {first}, but entries up to {host.seen_commit} are committed",
+                )
+        self._extend(host, entries)
+
+    def _extend(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
+        chain = host.chain
+        for entry in entries:
+            del chain[entry.index :]
+            if len(chain) != entry.index:
+                self.fail("LogMatching", f"{host.name} has a gap before entry {entry.index}")
+                return
+            digest = hashlib.blake2b(chain[-1], digest_size=8)
+            digest.update(b"%d %d " % (entry.term, entry.type))
+            digest.update(entry.data)
+            link = digest.digest()
+            known = self._chains.setdefault((entry.index, entry.term), link)
+            if known != link:
+                self.fail("LogMatching", f"entry {entry.index} of term {entry.term} differs on {host.name}")
+            chain.append(link)
+
+    def _watch_figure_8(self, host: SimulatedNode, first: int) -> None:
+        """Count entries that are replaced although a majority held them.
+
+        Because this can happen, a leader may commit only entries of its own term (Raft paper, figure 8).
+        """
+        own = self._durable[host.store_id]
+        for index in range(first, min(len(host.chain), own.last_index + 1)):
+            term = own.terms[index]
+            holders = {store for store, durable in self._durable.items() if durable.has(index, term)}
+            configuration = host.raw.state.configuration
+            if len(configuration.voters) > 1 and is_quorum(configuration, holders):
+                self._trace.count("figure 8")
+                return
+
+    def sent(self, host: SimulatedNode, messages: Sequence[Message]) -> None:
+        """Check that a crash cannot lose anything that these outgoing messages promise."""
+        durable = self._durable[host.store_id]
+        on_disk = durable.hard_state.term
+        for message in messages:
+            term = message.term
+            match message:
+                case RequestVote(pre_vote=True):
+                    term -= 1
+                case RequestVoteReply(pre_vote=True, granted=True):
+                    continue
+                case RequestVote():
+                    self._vote(host.name, host.store_id, term, host.store_id)
+                    # This vote request contains the last index of the candidate's log, but the log may be shorter now:
+                    # while the candidate wrote its vote for itself, another node may have been elected and have
+                    # replaced the end of the log. Then the request is too late to win the election, so it is harmless.
+                    late = on_disk > term or durable.terms[-1] == term
+                    self._require_durable(host, late or durable.last_index >= message.last_log_index, message)
+                case RequestVoteReply(granted=True):
+                    self._vote(host.name, host.store_id, term, message.receiver)
+                    kept = durable.votes.get(term) == message.receiver
+                    self._require_durable(host, kept or on_disk > term, message)
+                case AppendEntriesReply(success=True) | InstallSnapshotReply(success=True):
+                    has = durable.last_index >= message.match_index
+                    self._require_durable(host, has or on_disk > term, message)
+                case _:
+                    pass
+            self._require_durable(host, on_disk >= term, message)
+            if term > self._sent_term.get(host.store_id, 0):
+                self._sent_term[host.store_id] = term
+
+    def _require_durable(self, host: SimulatedNode, holds: bool, message: Message) -> None:
+        if not holds:
+            self.fail("DurableBeforeSend", f"{host.name} sends something that is not on its disk: {message}")
+
+    def _vote(self, name: str, voter: int, term: int, candidate: int) -> None:
+        known = self._votes.setdefault((voter, term), candidate)
+        if known != candidate:
+            self.fail(
+                "VoteOnce", f"{name} votes for {candidate} in term {term}, but already voted for {known}"
+            )
+
+    def transition(self, host: SimulatedNode, transition: Transition) -> None:
+        """Check a change of role, term or leader."""
+        self._trace.say(
+            f"{host.name} {transition.event}: {transition.role} t{transition.term} vote {transition.vote} "
+            f"leader {transition.leader} last {transition.last_index} commit {transition.commit}"
+        )
+        if transition.event == "own disk stalled":
+            self._trace.count("disk stall unseated a leader")
+        elif transition.event == "no answer from a quorum":
+            self._trace.count("no quorum unseated a leader")
+        if transition.event == "won the election":
+            self._leads(host, transition.term)
+            self.on_leader(host)
+
+    def _leads(self, host: SimulatedNode, term: int) -> None:
+        self._trace.count("leader elected")
+        other = self._leaders.setdefault(term, host.store_id)
+        if other != host.store_id:
+            self.fail("OneLeaderPerTerm", f"n{other} and {host.name} both lead term {term}")
+        self._vote(host.name, host.store_id, term, host.store_id)
+        voters = {store for store in self._durable if self._votes.get((store, term)) == host.store_id}
+        if not is_quorum(host.raw.state.configuration, voters):
+            self.fail("QuorumsMeet", f"{host.name} leads term {term} with the votes of {sorted(voters)}")
+        if self._durable[host.store_id].votes.get(term) != host.store_id:
+            self.fail(
+                "DurableBeforeSend", f"{host.name} leads term {term}, but its own vote is not on its disk"
+            )
+        self._require_complete(host)
+
+    def _require_complete(self, host: SimulatedNode) -> None:
+        # The leader must have all entries that were committed in earlier terms. A leader of a later term may already
+        # have committed entries, if this node received its votes late.
+        at = self.commit_index
+        while self._committed_in[at] >= host.raw.state.term:
+            at -= 1
+        if len(host.chain) <= at or host.chain[at] != self._committed[at]:
+            self.fail("LeaderComplete", f"{host.name} leads, but lacks committed entries up to {at}")
+
+    # --- after every event ------------------------------------------------------------------------------------------
+
+    def after_event(self, process: Process | None) -> None:
+        """Check the node that has just run, and raise the first broken invariant."""
+        if process is not None and not process.fenced:
+            self._look(process)
+        if self.failure is not None:
+            raise self.failure
+
+    def _look(self, process: Process) -> None:
+        host = self._by_process.get(process)
+        if host is None:
+            return
+        state = host.raw.state
+        log = state.log
+        seen = (state.role, state.term, log.commit, log.last_index, log.applied, state.configuration)
+        if seen == host.seen:
+            return
+        host.seen = seen
+        try:
+            core_invariants.check(host.raw)
+        except InvariantViolation as error:
+            self.fail("CoreInvariants", str(error), error)
+        if log.commit < host.seen_commit:
+            self.fail(
+                "CommitMonotone",
+                f"the commit index of {host.name} fell from {host.seen_commit} to {log.commit}",
+            )
+        if log.commit > host.seen_commit:
+            self._committed_up_to(host, min(log.commit, len(host.chain) - 1))
+        if state.configuration != host.seen_configuration:
+            host.seen_configuration = state.configuration
+            if state.configuration.outgoing:
+                self._trace.count("joint configuration")
+
+    def _committed_up_to(self, host: SimulatedNode, index: int) -> None:
+        for at in range(host.seen_commit + 1, index + 1):
+            link = host.chain[at]
+            if at < len(self._committed):
+                if self._committed[at] != link:
+                    self.fail("LogMatching", f"{host.name} commits a different entry {at} than other nodes")
+                    return
+                continue
+            self._commit(host, at, link)
+        host.seen_commit = max(host.seen_commit, index)
+
+    def _commit(self, host: SimulatedNode, at: int, link: bytes) -> None:
+        """Check an entry when the first node learns that it is committed."""
+        self._committed.append(link)
+        self._committed_in.append(host.raw.state.term)
+        term = host.raw.state.log.term(at) or 0
+        self.commit_index = at
+        holders = {store for store, durable in self._durable.items() if durable.has(at, term)}
+        # The node may have applied a membership change in the same event. So the old or the new quorum is enough.
+        used = (host.raw.state.configuration, host.seen_configuration)
+        if not any(is_quorum(configuration, holders) for configuration in used):
+            self.fail(
+                "QuorumsMeet",
+                f"{host.name} commits entry {at}, which only the disks of {sorted(holders)} have",
+            )
+        for other in self._hosts.values():
+            state = other.raw.state
+            if state.role is Role.LEADER and state.term > host.raw.state.term:
+                self._require_complete(other)
+
+    # --- applied entries --------------------------------------------------------------------------------------------
+
+    def applied(
+        self, host: SimulatedNode, entry: Entry, replies: tuple[Reply, ...], effects: tuple[object, ...]
+    ) -> None:
+        """Check an entry that a node has applied."""
+        if host.process.fenced:
+            return
+        index = entry.index
+        if index > self.commit_index:
+            self._committed_up_to(host, index)
+        if index > self.commit_index or host.chain[index] != self._committed[index]:
+            self.fail("SameApply", f"{host.name} applies entry {index}, which is not committed")
+            return
+        outcome = hash((replies, effects))
+        if index == len(self._outcomes):
+            self._outcomes.append(outcome)
+            self._first_applied(host, entry, replies, effects)
+        elif self._outcomes[index] != outcome:
+            self.fail(
+                "SameApply",
+                f"entry {index} returns {replies} on {host.name}, but returned something else on another node",
+            )
+        if index % STATE_HASH_EVERY == 0:
+            self.same_state(host)
+
+    def same_state(self, host: SimulatedNode) -> None:
+        """Check that all nodes have the same state at the same index."""
+        index, digest = host.state.applied_index, state_invariants.state_hash(host.state)
+        if self._states.setdefault(index, digest) != digest:
+            self.fail("SameApply", f"{host.name} has another state than other nodes after entry {index}")
+
+    def same_snapshot(self, name: str, index: int, body: bytes) -> None:
+        """Check that a snapshot contains the state that all nodes have after the same entry."""
+        digest = state_invariants.digest_of([body])
+        if self._states.setdefault(index, digest) != digest:
+            self.fail(
+                "SnapshotEqualsReplay", f"the snapshot of {name} up to entry {index} differs from other nodes"
+            )
+
+    def _first_applied(
+        self, host: SimulatedNode, entry: Entry, replies: tuple[Reply, ...], effects: tuple[object, ...]
+    ) -> None:
+        self._trace.say(f"{entry.index}/{entry.term} applied: {len(replies)} replies, {len(effects)} effects")
+        if entry.type is EntryType.CONFIGURATION:
+            return
+        if entry.type is EntryType.CONF_CHANGE:
+            self._trace.count("configuration changed")
+        passed_ms = host.world.loop.time() * 1000 * FASTEST_CLOCK
+        if host.state.cluster_time_ms > START_MS + passed_ms + 1:
+            self.fail(
+                "TimeElapses",
+                f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {passed_ms:.0f} ms",
+            )
+        host.world.copies.applied(host.state)
+        try:
+            self.ledger.applied(entry, replies, effects, host.state)
+            state_invariants.never_overbooked(host.state, effects)
+            state_invariants.paused_stay(effects)
+            if entry.index % STATE_CHECK_EVERY == 0:
+                state_invariants.check(host.state)
+        except Broken as error:
+            self.fail(error.invariant, str(error), error)
+        except state_invariants.InvariantBroken as error:
+            self.fail("StateInvariants", str(error), error)
+
+    def fail(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
+        """Record a broken invariant; only the first one is kept."""
+        if self.failure is None:
+            self.failure = Violation(invariant, what, cause)
+            self._trace.say(f"VIOLATION {invariant}")

@@ -1,0 +1,400 @@
+"""Simulated slot processes, and the supervisor that starts and kills them.
+
+They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real ``SlotPool``. An attempt
+only takes time, and returns blobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, TypeVarTuple
+
+from raftd.base.measured import Measured
+from raftd.executor.supervisor import ExitCause
+from raftd.slot.frames import (
+    BlobResponse,
+    EndReport,
+    Frame,
+    Outcome,
+    RunRequest,
+    SlotReady,
+    StopRequest,
+    StoreBlob,
+)
+from tests.raftd.executor.slot_world import FakeProcess
+from tests.verification.sim.blobs import content_of
+from tests.verification.sim.clock import MachineClock
+from tests.verification.sim.loop import NO_PROCESS, SimulatedLoop, sleep
+from tests.verification.sim.trace import Trace
+
+if TYPE_CHECKING:
+    from tests.verification.sim.slots import SimulatedPool
+
+Ts = TypeVarTuple("Ts")
+
+KINDS = ("fail", "noop", "python", "sleep")
+LONGEST_S = 2.0
+QUEUE_SIZE = 40
+KILLED = 9
+"""The wait status of a process that SIGKILL has ended."""
+
+
+class Running:
+    """All attempts that really run in the cluster, even if no node knows about them.
+
+    Args:
+        one_at_a_time: called if an attempt starts while another attempt of the same task still runs.
+    """
+
+    def __init__(self, one_at_a_time: Callable[[int, str, str], None]) -> None:
+        self._running: dict[int, list[str]] = {}
+        self._one_at_a_time = one_at_a_time
+
+    def begin(self, task_id: int, token: str) -> None:
+        """Record that an attempt has started."""
+        tokens = self._running.setdefault(task_id, [])
+        if tokens:
+            self._one_at_a_time(task_id, tokens[-1], token)
+        tokens.append(token)
+
+    def end(self, task_id: int, token: str) -> None:
+        """Record that an attempt has ended."""
+        self._running[task_id].remove(token)
+
+
+class SlotProcess(FakeProcess):
+    """The process of a slot, and what runs below it.
+
+    Attributes:
+        index: the slot.
+        serial: the number of the process.
+        lease_ms, lease_expired: as in ``supervisor.SlotProcess``.
+        on_sent: called when there are new frames for ``raftd``.
+        on_begin: called with each attempt that begins, and how many seconds it takes.
+        doom: a moment, and what is called when it comes: "begin" or "end" of the next attempt, or "queue": the queue
+            has several attempts.
+        written: the task whose output is in the pipes; 0 if they are empty.
+    """
+
+    def __init__(self, supervisor: Supervisor, index: int, serial: int) -> None:
+        super().__init__()
+        self.index = index
+        self.serial = serial
+        self.lease_ms = 0
+        self.lease_expired = False
+        self.on_sent: Callable[[], None] = lambda: None
+        self.on_begin: Callable[[RunRequest, float], None] = lambda request, takes_s: None
+        self.doom: tuple[str, Callable[[], None]] | None = None
+        self.written = 0
+        self._supervisor = supervisor
+        self._random = supervisor.random
+        self._began_ms = 0
+        self._stops: set[str] = set()
+        self._output_files: dict[str, tuple[str, int, int, int]] = {}
+
+    # --- called by raftd --------------------------------------------------------------------------------------------
+
+    def put(self, request: RunRequest) -> bool:
+        """Append a request to the queue; return False if it is full."""
+        if len(self.queue) == QUEUE_SIZE:
+            return False
+        self.queue.append(request)
+        if len(self.queue) == 1:
+            self._wake()
+        else:
+            self._meet_doom("queue")
+        return True
+
+    def receive(self, frame: Frame) -> None:
+        """Receive a frame. A stop has an effect when the signal arrives (``terminate``)."""
+        if isinstance(frame, StopRequest):
+            self._stops.add(frame.token)
+        elif isinstance(frame, BlobResponse):
+            token, name = frame.question.split()
+            if self.running is not None and self.running.token == token and not frame.error:
+                self._output_files[name] = (frame.digest, len(content_of(name.encode())), 0o600, 10**18)
+        else:
+            self.proceed()
+            self._wake()
+
+    def race(self) -> None:
+        """Maybe end an attempt and begin the next one, while ``raftd`` takes back the queue."""
+        if self._random.random() < 0.3:
+            self._supervisor.trace.count("slot went on while its queue was taken back")
+            if self.running is not None:
+                self._finish(self.running)
+            else:
+                self._begin_next()
+
+    # --- called by the supervisor -----------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Tell ``raftd`` that the process accepts attempts."""
+        if not self.is_dead:
+            self.frames.append(SlotReady(b""))
+            self.on_sent()
+
+    def terminate(self) -> None:
+        """Handle SIGTERM: stop the running attempt if ``raftd`` has asked for that. Some attempts ignore it."""
+        request = self.running
+        if request is not None and request.token in self._stops and self._random.random() < 0.9:
+            self._supervisor.later(self._random.random() * 0.3, self._finish, request, "stopped")
+
+    def kill(self) -> None:
+        """End everything."""
+        self._record_end()
+        self.die()
+
+    def end_interpreter(self) -> None:
+        """End the process that takes the attempts. The slot waits until ``raftd`` has handled that."""
+        if not self.is_dead and not self.is_blocked:
+            self._supervisor.trace.count("interpreter died")
+            self._record_end()
+            self.crash(KILLED)
+            self.on_sent()
+
+    # --- attempts ---------------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        self._supervisor.later(self._random.choice((0.0, 0.0005)), self._begin_next)
+
+    def _begin_next(self) -> None:
+        frame_count = len(self.frames)
+        request = self.take(self._supervisor.clock.boottime_ms())
+        if len(self.frames) > frame_count:
+            self._supervisor.trace.count("lease ended before an attempt began")
+            self.on_sent()
+        if request is None:
+            return
+        self._supervisor.running.begin(request.task_id, request.token)
+        self._began_ms, self.written = self._supervisor.clock.boottime_ms(), request.task_id
+        takes_s = LONGEST_S * self._random.random() ** 3
+        if request.kind == "noop":
+            takes_s = 0.0005
+        elif request.kind == "sleep":
+            takes_s = int(request.args[0]) / 1000
+        self._supervisor.later(takes_s, self._finish, request)
+        self._output_files = {}
+        if request.kind != "noop" and self._random.random() < self._supervisor.blobs:
+            name = self._file_name(request)
+            self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
+            self.on_sent()
+        self.on_begin(request, takes_s)
+        self._meet_doom("begin")
+
+    def _finish(self, request: RunRequest, outcome: Outcome = "succeeded") -> None:
+        """End an attempt, unless it has ended already."""
+        if self.running is not request:
+            return
+        random = self._random
+        if request.kind == "fail" and outcome == "succeeded" and random.random() < 0.7:
+            outcome = "failed"
+        report = EndReport(request.token, outcome, has_output=random.random() < 0.1)
+        report.started_at_ms, report.ended_at_ms = self._began_ms, self._supervisor.clock.boottime_ms()
+        if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
+            report.outcome, report.measured = (
+                "failed",
+                Measured(missing_module=self._supervisor.missing_module),
+            )
+        elif outcome == "succeeded":
+            report.result, report.data = "inline", request.token.encode()
+            report.output_files = self._output_files
+            if self._output_files:
+                self._supervisor.trace.count("output file returned")
+            if request.kind != "noop" and random.random() < self._supervisor.blobs:
+                if random.random() < 0.3:
+                    report.data += bytes(5_000)  # too large for the log, so the leader stores it
+                else:
+                    report.result, report.path = "file", self._file_name(request).encode()
+        if not report.has_output:
+            self.written = 0
+        self._record_end()
+        self.end(report)
+        self.on_sent()
+        self._meet_doom("end")
+        self._begin_next()
+
+    def _file_name(self, request: RunRequest) -> str:
+        """Choose a file for ``content_of``. Some attempts store the same bytes as earlier ones."""
+        return self._random.choice(("small", "small", "large")) + self._random.choice(
+            ("", request.token, request.token)
+        )
+
+    def _record_end(self) -> None:
+        if self.running is not None:
+            self._supervisor.running.end(self.running.task_id, self.running.token)
+
+    def _meet_doom(self, moment: str) -> None:
+        if self.doom is not None and self.doom[0] == moment:
+            doom, self.doom = self.doom[1], None
+            doom()
+
+
+class Supervisor:
+    """The parent process of the slots on a machine (``raftd.executor.slot_pool.SlotControl``).
+
+    It kills all slots when the lease expires or ``raftd`` ends. In reality each ``raftd`` starts its own supervisor,
+    which waits until everything is dead that an earlier one has started.
+
+    Attributes:
+        late_s: how late it kills slots; less than the safety margin of leases.
+        blobs: see ``Plan``.
+        missing_module: if it is not empty, all tasks of the kind python fail for lack of it.
+    """
+
+    def __init__(
+        self, loop: SimulatedLoop, clock: MachineClock, random: Random, running: Running, trace: Trace
+    ) -> None:
+        self.late_s = 0.0
+        self.blobs = 0.0
+        self.missing_module = ""
+        self.clock = clock
+        self.random = random
+        self.running = running
+        self.trace = trace
+        self._loop = loop
+        self._pool: SimulatedPool | None = None  # that of the raftd which it serves
+        self._slots: dict[int, SlotProcess] = {}  # all processes whose end was not reported
+        self._wanted: set[int] = set()
+        self._serial = 0
+        self._deadline_ms = 0  # 0 if there is no lease
+        self._timer: asyncio.TimerHandle | None = None
+
+    def later(self, delay_s: float, callback: Callable[[*Ts], object], *args: *Ts) -> asyncio.TimerHandle:
+        """Call a function after this many simulated seconds, even if ``raftd`` is paused or dead."""
+        return self._loop.call_at(self._loop.time() + delay_s, callback, *args, context=NO_PROCESS)
+
+    # --- raftd ------------------------------------------------------------------------------------------------------
+
+    async def connect(self, pool: SimulatedPool, slot_count: int) -> None:
+        """Start slots for a new process of ``raftd``, when those of the previous one are dead."""
+        while self._pool is not None:
+            await sleep(0.01)
+        self._pool = pool
+        self._deadline_ms = 0
+        self._wanted = set(range(slot_count))
+        for index in range(slot_count):
+            self._spawn(index)
+
+    def disconnect(self, pool: SimulatedPool) -> None:
+        """Kill all slots, because their ``raftd`` has ended."""
+        if self._pool is pool:
+            for process in self._slots.values():
+                process.kill()
+            self._slots.clear()
+            self._pool = None
+
+    def set_lease(self, deadline_ms: int) -> None:
+        """Kill all slots without a lease of their own at this time."""
+        if self._is_connected():
+            self._deadline_ms = deadline_ms
+            for process in self._slots.values():
+                process.lease_expired = False
+            self._start_timer()
+
+    def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
+        process = self._find(serial)
+        if process is not None:
+            process.lease_ms = deadline_ms
+            self._start_timer()
+
+    def term(self, serial: int) -> None:
+        process = self._find(serial)
+        if process is not None:
+            self.later(self.random.random() * 0.005, process.terminate)
+
+    def kill(self, serial: int) -> None:
+        process = self._find(serial)
+        if process is not None:
+            self.later(self.random.random() * 0.03 + self.late_s, self._end, process, ExitCause.KILLED)
+
+    def set_added(self, index: int, enabled: bool) -> None:
+        if not self._is_connected():
+            return
+        if not enabled:
+            self._wanted.discard(index)
+            if index in self._slots:
+                self._end(self._slots[index], ExitCause.KILLED)
+        elif index not in self._wanted:
+            self._wanted.add(index)
+            if index not in self._slots:
+                self._spawn(index)
+
+    def _is_connected(self) -> bool:
+        """Return whether the caller is alive: the cleanup code of a dead ``raftd`` has no effect."""
+        return self._pool is not None and not self._pool.process.fenced
+
+    def _find(self, serial: int) -> SlotProcess | None:
+        found = [process for process in self._slots.values() if process.serial == serial]
+        return found[0] if found and self._is_connected() else None
+
+    # --- slots ------------------------------------------------------------------------------------------------------
+
+    def break_one(self) -> None:
+        """Kill a slot or only its interpreter, now or at a moment that would be rare by chance."""
+        alive = [process for process in self._slots.values() if not process.is_dead]
+        busy = [process for process in alive if process.running is not None]
+        if not alive:
+            return
+        process = self.random.choice(busy or alive)
+        doom = self.random.choice((partial(self._end, process, ExitCause.EXITED), process.end_interpreter))
+        moment = self.random.choice(("now", "now", "begin", "end", "queue", "queue"))
+        if moment == "now":
+            doom()
+        else:
+            process.doom = (moment, doom)
+
+    def _spawn(self, index: int) -> None:
+        assert self._pool is not None
+        self._serial += 1
+        process = self._slots[index] = SlotProcess(self, index, self._serial)
+        self._pool.process.call_soon(self._pool.on_started, process)
+        self.later(0.02 + self.random.random() * 0.05, process.start)
+
+    def _end(self, process: SlotProcess, cause: ExitCause) -> None:
+        if not process.is_dead:
+            self.trace.count("busy slot killed" if process.running is not None else "idle slot killed")
+            if process.queue:
+                self.trace.count("slot killed with attempts in its queue")
+            process.kill()
+            self.later(self.random.random() * 0.02, self._report_end, process, cause)
+
+    def _report_end(self, process: SlotProcess, cause: ExitCause) -> None:
+        pool = self._pool
+        if pool is not None and self._slots.get(process.index) is process:
+            del self._slots[process.index]
+            pool.process.call_soon(pool.on_exited, process.index, process.serial, KILLED, cause)
+            if process.index in self._wanted:
+                self._spawn(process.index)
+
+    def _outlived(self) -> list[SlotProcess]:
+        return [process for process in self._slots.values() if process.lease_expired and not process.is_dead]
+
+    def _start_timer(self) -> None:
+        """Wait for the next deadline."""
+        if self._timer is not None:
+            self._timer.cancel()
+        deadlines_ms = [process.lease_ms for process in self._outlived()]
+        if self._deadline_ms:
+            deadlines_ms.append(self._deadline_ms)
+        self._timer = None
+        if deadlines_ms:
+            self._timer = self.later(self.clock.until_s(min(deadlines_ms)) + self.late_s, self._check_lease)
+
+    def _check_lease(self) -> None:
+        now_ms = self.clock.boottime_ms()
+        if self._deadline_ms and now_ms >= self._deadline_ms:
+            self._deadline_ms = 0
+            for process in self._slots.values():
+                process.lease_expired = True
+        for process in self._outlived():
+            if now_ms < process.lease_ms:
+                self.trace.count("attempt outlived the lease of its node")
+                continue
+            if process.running is not None:
+                self.trace.count("lease ended during an attempt")
+            self._end(process, ExitCause.EXPIRED)
+        self._start_timer()

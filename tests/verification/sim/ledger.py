@@ -1,0 +1,363 @@
+"""Keeps its own record of tasks, slots, tokens and requests, and compares it with the scheduler's state.
+
+It also checks the answers to clients. It is simpler than the scheduler and uses only commands, replies and effects.
+It handles each entry of the Raft log once, when the first node applies the entry.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from raftd.codec.entries import decode_batch
+from raftd.raft.types import Entry
+from raftd.scheduler.rules.submit_batching import split_replies, submission_count, unmerge
+from raftd.scheduler.state.commands import Command, OccupyNew, Retry, Submit, SubmitGraph, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, FencingToken, TaskState
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import (
+    Accepted,
+    Assigned,
+    NodeChange,
+    NodeChanged,
+    Occupied,
+    Rejection,
+    Reply,
+    SlotFreed,
+    TaskChange,
+    TaskChanged,
+    Vacated,
+)
+from tests.verification.sim.plan import Plan
+from tests.verification.sim.reference_scheduler import Books, Broken
+from tests.verification.sim.trace import Trace
+
+Slot = tuple[str, int, int]
+"""Node, incarnation, slot number."""
+
+Submission = Submit | SubmitGraph | Retry
+
+
+@dataclass(slots=True)
+class _Booked:
+    """An accepted request, its answer, and the log entry that contains it."""
+
+    answer: Accepted
+    content: Submission
+    index: int
+    term: int
+
+
+class Ledger:
+    """Expected state of tasks, slots and requests in one run."""
+
+    def __init__(self, plan: Plan, trace: Trace) -> None:
+        self._plan = plan
+        self._trace = trace
+        self._books = Books(plan.settings, trace)
+        self._states: dict[int, TaskState] = {}
+        self._counts: Counter[TaskState] = Counter()
+        self._returned = 0
+        """How many times tasks have returned to the queue. The limit of the queue does not apply to such tasks."""
+        self._tokens: dict[int, FencingToken] = {}
+        """Task -> token of its current attempt."""
+        self._slots: dict[Slot, FencingToken] = {}
+        """Slot -> token of the attempt that occupies it."""
+        self._extra: dict[FencingToken, tuple[Slot, ...]] = {}
+        """Attempt -> its slots except the first, if it occupies several."""
+        self._lines: dict[Slot, list[FencingToken]] = {}
+        """Slot -> tokens of the attempts that wait for it, the next one first."""
+        self._last_token = FencingToken(0, 0)
+        self._requests: dict[str, _Booked] = {}
+        self._acknowledged: dict[str, Accepted] = {}
+        self._seen_index = 0
+        """The highest index that any client has seen, in an answer or in a read."""
+
+    # Applied entries.
+
+    def applied(
+        self, entry: Entry, replies: Sequence[Reply], effects: Sequence[object], state: State
+    ) -> None:
+        """Record an entry when the first node has applied it.
+
+        Raises:
+            Broken: the scheduler's state differs from the expected one.
+        """
+        for effect in effects:
+            match effect:
+                case Assigned():
+                    self._assigned(effect)
+                case SlotFreed():
+                    self._freed(effect)
+                case TaskChanged():
+                    self._changed(effect)
+                case NodeChanged(change=NodeChange.LOST | NodeChange.UNREACHABLE as change):
+                    self._trace.count(change.replace("_", " "))
+                case _:
+                    pass
+        if replies:
+            freed = {effect.token for effect in effects if isinstance(effect, SlotFreed)}
+            batch = decode_batch(entry.data)
+            commands, replies = _one_by_one(batch.commands), split_replies(replies)
+            if len(commands) > len(batch.commands):
+                self._trace.count("merged submissions")
+            self._replies(entry, commands, replies, freed)
+            answered = tuple(zip(commands, replies, strict=True))
+            self._books.applied(answered, effects, batch.header.cluster_time_ms, state)
+        for task_state in (TaskState.PENDING, TaskState.RESERVED, TaskState.RUNNING):
+            if self._counts[task_state] != state.indexes.count(task_state):
+                raise Broken(
+                    "TasksConserved",
+                    f"{self._counts[task_state]} tasks are {task_state.name}, but the scheduler counts another number",
+                )
+        if self._counts[TaskState.RUNNING] != len(set(self._slots.values())):
+            raise Broken(
+                "TablesPartition", f"{len(self._slots)} slots are occupied, but another number of tasks runs"
+            )
+        if self._counts[TaskState.PENDING] > self._plan.settings.max_queue + self._returned:
+            raise Broken("WithinLimits", f"{self._counts[TaskState.PENDING]} tasks are pending")
+
+    def _assigned(self, effect: Assigned) -> None:
+        task, token = effect.task, effect.attempt.token
+        slot = (effect.node, effect.incarnation, effect.attempt.slot)
+        if token <= self._last_token:
+            raise Broken(
+                "TokenGrows", f"the token {token} is not higher than the last one, {self._last_token}"
+            )
+        if self._states.get(task.id) is not TaskState.PENDING or task.id in self._tokens:
+            raise Broken("TasksConserved", f"t{task.id} was started, but was not pending")
+        self._last_token = self._tokens[task.id] = token
+        if task.state is TaskState.RESERVED:
+            if slot not in self._slots:
+                raise Broken("TablesPartition", f"{token} waits for {slot}, which is free")
+            if effect.attempt.extra_slots or self._slots[slot] in self._extra:
+                raise Broken("TablesPartition", f"{token} is reserved on {slot}, but also on other slots")
+            line = self._lines.setdefault(slot, [])
+            line.append(token)
+            if len(line) > self._books.settings.reserve_depth:
+                raise Broken("WithinLimits", f"{len(line)} attempts are reserved on {slot}")
+            self._move(task.id, TaskState.RESERVED)
+            self._trace.count("reserved")
+            return
+        extra = tuple((effect.node, effect.incarnation, number) for number in effect.attempt.extra_slots)
+        for one in (slot, *extra):
+            if one in self._slots:
+                raise Broken("TablesPartition", f"{one} is occupied twice")
+            self._slots[one] = token
+        if extra:
+            self._extra[token] = extra
+
+    def _move(self, task_id: int, to: TaskState) -> None:
+        before = self._states.get(task_id)
+        if before is not None:
+            self._counts[before] -= 1
+        self._counts[to] += 1
+        self._states[task_id] = to
+
+    def _freed(self, effect: SlotFreed) -> None:
+        slot = (effect.node, effect.incarnation, effect.slot)
+        line = self._lines.get(slot, [])
+        if effect.token in line:
+            line.remove(effect.token)
+        elif self._slots.pop(slot, None) != effect.token:
+            raise Broken("OnlyCurrentTokenAccepted", f"{effect.token} frees {slot} of t{effect.task_id}")
+        elif line:
+            self._slots[slot] = line.pop(0)
+        for one in self._extra.pop(effect.token, ()):
+            if self._slots.pop(one, None) != effect.token:
+                raise Broken("TablesPartition", f"{effect.token} frees {one}, but does not occupy it")
+        if self._states[effect.task_id] is TaskState.RESERVED:
+            # The task is pending now. If the same log entry also ends the task, a later effect reports that.
+            self._move(effect.task_id, TaskState.PENDING)
+            self._returned += 1
+        if self._tokens.pop(effect.task_id, None) != effect.token:
+            raise Broken(
+                "OnlyCurrentTokenAccepted", f"{effect.token} is not the current token of t{effect.task_id}"
+            )
+
+    def _changed(self, effect: TaskChanged) -> None:
+        task, before = effect.task, self._states.get(effect.task.id)
+        if before is not None and before.terminal:
+            raise Broken("TasksConserved", f"t{task.id} changed from {before.name} to {task.state.name}")
+        if (before is None) != (effect.change is TaskChange.SUBMITTED):
+            raise Broken("TasksConserved", f"t{task.id} has the change {effect.change}, but was {before}")
+        if before is TaskState.RUNNING and effect.change is TaskChange.CANCELLED:
+            self._trace.count("cancelled while running")
+        if before is TaskState.RESERVED and task.state is TaskState.RUNNING:
+            if self._tokens[task.id] not in self._slots.values():
+                raise Broken("TablesPartition", f"t{task.id} runs although another attempt is next")
+            self._trace.count("promoted")
+        self._returned += before is TaskState.RUNNING and task.state is TaskState.PENDING
+        if effect.change in (TaskChange.FIRED, TaskChange.SKIPPED):
+            self._returned += effect.change is TaskChange.FIRED  # a run is created even if the queue is full
+            self._trace.count(f"schedule {effect.change}")
+        self._move(task.id, task.state)
+
+    def _replies(
+        self, entry: Entry, commands: Sequence[Command], replies: Sequence[Reply], freed: set[FencingToken]
+    ) -> None:
+        for command, reply in zip(commands, replies, strict=True):
+            match command:
+                case Submit() | SubmitGraph() | Retry():
+                    self._submitted(entry, command, reply)
+                case Vacate():
+                    self._vacated(command, reply, freed)
+                case OccupyNew() if isinstance(reply, Occupied):
+                    self._trace.count("new task placed at once")
+                case _:
+                    pass
+
+    def _vacated(self, command: Vacate, reply: Reply, freed: set[FencingToken]) -> None:
+        if isinstance(reply, Rejection):
+            if reply.code == "stale_token":
+                self._trace.count("stale token refused")
+            return
+        if not isinstance(reply, Vacated):
+            raise Broken("ReplyStable", f"unexpected reply to Vacate: {reply}")
+        for outcome, name in (
+            (AttemptOutcome.CRASHED, "attempt crashed"),
+            (AttemptOutcome.FAILED, "attempt failed"),
+            (AttemptOutcome.TIMED_OUT, "run timeout"),
+            (AttemptOutcome.WITHDRAWN, "withdrawn"),
+        ):
+            if command.outcome is outcome:
+                self._trace.count(name)
+        # The scheduler frees a slot only if the command has the current token of the task.
+        if command.token not in freed:
+            raise Broken(
+                "OnlyCurrentTokenAccepted",
+                f"{command.token} ended t{command.task_id}, but was not its current token",
+            )
+
+    def _submitted(self, entry: Entry, command: Submission, reply: Reply) -> None:
+        booked, content = self._requests.get(command.request_id), _content(command)
+        same = booked is not None and booked.content == content
+        if isinstance(reply, Rejection):
+            if reply.code == "queue_full":
+                self._trace.count("queue full")
+            elif reply.code == "request_id_conflict":
+                self._trace.count("same id, other request")
+                if booked is None or same:
+                    raise Broken(
+                        "ReplyStable",
+                        f"{command.request_id} was refused as a conflict, but it is the same request",
+                    )
+            if same:
+                raise Broken(
+                    "ReplyStable",
+                    f"{command.request_id} was accepted before, but is now refused: {reply.code}",
+                )
+            return
+        if not isinstance(reply, Accepted):
+            raise Broken("ReplyStable", f"unexpected reply to a submission: {reply}")
+        if booked is None:
+            if reply.duplicate:
+                raise Broken(
+                    "ReplyStable", f"{command.request_id} was treated as a repeated request, but is new"
+                )
+            self._requests[command.request_id] = _Booked(reply, content, entry.index, entry.term)
+            return
+        if not reply.duplicate or _plain(reply) != _plain(booked.answer) or not same:
+            raise Broken(
+                "ReplyStable", f"{command.request_id} was answered with {booked.answer}, now with {reply}"
+            )
+        self._trace.count("dedup hit")
+        if entry.term != booked.term:
+            self._trace.count("dedup hit after failover")
+
+    # Answers to clients.
+
+    def acknowledged(self, request_id: str, answer: Accepted) -> None:
+        """Check an acknowledgement that a client has received.
+
+        Raises:
+            Broken: the submission was not accepted, or was answered differently before.
+        """
+        booked = self._requests.get(request_id)
+        if booked is None or _plain(booked.answer) != _plain(answer):
+            raise Broken("AckedKept", f"{request_id} was acknowledged as {answer}, but applied as {booked}")
+        before = self._acknowledged.setdefault(request_id, answer)
+        if _plain(before) != _plain(answer):
+            raise Broken("ReplyStable", f"{request_id} was answered with {before}, now with {answer}")
+        self._seen_index = max(self._seen_index, booked.index)
+        self._trace.count("acknowledged submissions")
+
+    @property
+    def floor(self) -> int:
+        """Return the lowest applied index at which a read that begins now may be answered."""
+        return self._seen_index
+
+    def read(self, floor: int, applied_index: int) -> None:
+        """Check that the answer to a read is not stale.
+
+        Args:
+            floor: the lowest allowed value of `applied_index`: the property `floor` at the time when the read began.
+            applied_index: the last entry that the node had applied when it answered.
+
+        Raises:
+            Broken: the read is stale.
+        """
+        if applied_index < floor:
+            raise Broken(
+                "ReadFresh",
+                f"a read saw the state after entry {applied_index}, but a client knew entry {floor} before it began",
+            )
+        self._seen_index = max(self._seen_index, applied_index)
+        self._trace.count("read confirmed")
+
+    # End of the run.
+
+    @property
+    def acknowledged_count(self) -> int:
+        """Return the number of acknowledged submissions."""
+        return len(self._acknowledged)
+
+    def kept(self, state: State) -> None:
+        """Check that this state contains every acknowledged task, and that all of them have ended.
+
+        Raises:
+            Broken: a task is missing or has not ended.
+        """
+        for request_id, answer in self._acknowledged.items():
+            record = state.requests.get(request_id)
+            if record is None or (record.first_task_id, record.count) != (answer.first_task_id, answer.count):
+                raise Broken(
+                    "AckedKept", f"{request_id} was acknowledged as {answer}, but the record is {record}"
+                )
+            for task_id in answer.task_ids:
+                task = state.tasks.get(task_id)
+                if self._books.purged(task_id):
+                    if task is not None:
+                        raise Broken("TasksConserved", f"t{task_id} was purged, but the state has {task}")
+                elif task is None or task.state is not self._states[task_id]:
+                    raise Broken("AckedKept", f"t{task_id} of {request_id} is {task}")
+
+
+def _one_by_one(commands: Sequence[Command]) -> list[Command]:
+    """Return the commands of an entry as if no submissions were merged. The same rules must hold for both."""
+    found: list[Command] = []
+    starts = []
+    for command in commands:
+        starts.append(len(found))
+        if isinstance(command, OccupyNew) and command.position < len(starts):
+            start = starts[command.position]
+            if submission_count(commands[command.position]) > 1:
+                found.append(replace(command, position=start + command.offset, offset=0))
+            else:
+                found.append(replace(command, position=start))
+        else:
+            found += unmerge(command) if isinstance(command, Submit) else [command]
+    return found
+
+
+def _plain(answer: Accepted) -> tuple[int, int, int | None]:
+    return answer.first_task_id, answer.count, answer.job_id
+
+
+def _content(command: Submission) -> Submission:
+    """Return the submission without the fields that only identify the request, or say where its payload is."""
+    content = replace(command, digest=b"", created_ms=0)
+    return replace(content, payload_holders=()) if isinstance(content, Submit) else content

@@ -1,0 +1,688 @@
+"""Simulated machine: its disk, clocks and supervisor, and the node processes that run on it one after the other.
+
+It connects the real parts of a node as ``raftd.app`` does, and starts, stops and kills them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING, Any, cast
+
+from raftd.base.config import NodeConfig
+from raftd.codec.state_digest import StateDigest
+from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
+from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.config import ExecutorConfig
+from raftd.leader.leadership import Leadership
+from raftd.leader.membership import MembershipManager
+from raftd.node.applier import Applier
+from raftd.node.change_feed import ChangeFeed
+from raftd.node.clock import ClusterClock
+from raftd.node.consistency_check import ConsistencyChecker
+from raftd.node.loop import RaftLoop
+from raftd.node.member_context import MemberContext, MemberLeaderWatch
+from raftd.node.member_directory import MemberDirectory
+from raftd.node.membership_monitor import MembershipMonitor
+from raftd.node.raft_node import RaftNode
+from raftd.node.snapshots import IncomingSnapshot, SnapshotManager, load_initial_state
+from raftd.raft.messages import InstallSnapshot, Message
+from raftd.raft.raw_node import RawNode
+from raftd.raft.ready import Transition
+from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Snapshot
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Reply
+from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import CorruptStore, StorageFailed
+from raftd.storage.identity import Identity
+from raftd.storage.replay import RecoveredLog
+from raftd.storage.segment import parse_segment_name
+from raftd.storage.snapshot_files import SnapshotReader, SnapshotWriter
+from raftd.storage.snapshot_files import SnapshotStore as Store
+from raftd.storage.writer_thread import LogStore
+from raftd.transport.channels import RemoteNode
+from tests.support.certificates import simulated_node
+from tests.verification.sim.blobs import BlobDisk, NodeBlobs
+from tests.verification.sim.clock import MachineClock
+from tests.verification.sim.disk import SimulatedDisk
+from tests.verification.sim.executor import KINDS, Supervisor
+from tests.verification.sim.loop import Process, sleep
+from tests.verification.sim.network import AttachPipe, Host
+from tests.verification.sim.plan import CLUSTER_ID, DATA, Plan, genesis_entry, name_of
+from tests.verification.sim.settings_operator import own_labels
+from tests.verification.sim.slots import SimulatedPool
+from tests.verification.sim.storage import Durable, NotOnTheMedium, SteppedStorage, WatchedLog
+
+if TYPE_CHECKING:
+    from tests.verification.sim.world import SimulatedWorld
+
+
+GRACE_MS = 500
+"""The time between SIGTERM and SIGKILL."""
+STOP_S = 1.5
+"""How long a node that stops waits for its attempts."""
+
+
+class WatchedApplier(Applier):
+    """Applies entries like a real node. The checks see every applied entry and its effects."""
+
+    def __init__(
+        self, host: SimulatedNode, machine: StateMachine, clock: ClusterClock, applied: tuple[int, int]
+    ) -> None:
+        super().__init__(machine, clock, applied)
+        self._host = host
+        self._effects: tuple[object, ...] = ()
+        self.on_effects(self._keep)
+
+    def _keep(self, _index: int, effects: Sequence[object]) -> None:
+        self._effects = tuple(effects)
+
+    def apply(self, entry: Entry) -> tuple[Reply, ...]:
+        self._effects = ()
+        replies = super().apply(entry)
+        self._host.world.checks.applied(self._host, entry, replies, self._effects)
+        return replies
+
+    def restore(self, state: State, index: int, term: int) -> None:
+        super().restore(state, index, term)
+        self._host.world.checks.restored(self._host)
+
+
+class WatchedFiles:
+    """The snapshot files of a node (``raftd.node.snapshots.SnapshotFiles``). The checks see every new snapshot."""
+
+    def __init__(self, host: SimulatedNode, store: Store) -> None:
+        self._host = host
+        self._store = store
+
+    @property
+    def newest(self) -> Snapshot | None:
+        return self._store.newest
+
+    def begin(self, index: int, term: int, configuration: Configuration, *, received: bool) -> SnapshotWriter:
+        return self._store.begin(index, term, configuration, received=received)
+
+    def publish(self, file: SnapshotWriter, /) -> Snapshot:
+        snapshot = self._store.publish(file)
+        reader = file.open()
+        body = b"".join(iter(lambda: reader.read(1 << 20), b""))
+        reader.close()
+        self._host.world.checks.same_snapshot(self._host.name, snapshot.index, body)
+        self._host.machine.durable.snapshot_named(snapshot.index)
+        self._host.world.trace.count("snapshot taken")
+        return snapshot
+
+    def open(self, snapshot: Snapshot) -> SnapshotReader:
+        return self._store.open(snapshot)
+
+
+class WatchedStorage(SteppedStorage):
+    """The storage of a node. The checks see every entry that is appended to the log."""
+
+    host: SimulatedNode
+
+    def submit(
+        self,
+        number: int,
+        hard_state: HardState | None,
+        entries: Sequence[Entry],
+        must_sync: bool,
+        install: SnapshotWriter | None = None,
+        acknowledges: bool = False,
+    ) -> None:
+        if not self.host.process.fenced:
+            if install is not None:
+                place = install.snapshot
+                self.host.world.checks.installs(self.host, place.index)
+            if entries:
+                self.host.world.checks.taken(self.host, entries)
+        super().submit(number, hard_state, entries, must_sync, install, acknowledges)
+
+    def _write(self, group: Any) -> None:
+        if not isinstance(group, list) or group[0].install is None:
+            super()._write(group)
+            return
+        place = group[0].install.snapshot
+        self.host.machine.durable.installing = (place.index, place.term)
+        super()._write(group)
+
+
+class SnapshotStream:
+    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshots.SnapshotTransport``)."""
+
+    def __init__(self, host: SimulatedNode) -> None:
+        self._host = host
+
+    async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
+        network, receiver = self._host.world.network, announcement.receiver
+
+        async def begin(called: Host) -> tuple[SimulatedNode, IncomingSnapshot]:
+            return cast("SimulatedNode", called), cast("SimulatedNode", called).snapshots.begin(announcement)
+
+        other, intake = await network.between(self._host, receiver, begin)
+
+        # If the stream breaks during a write of the receiver, `abort` must wait for the end of that write.
+        one_at_a_time = asyncio.Lock()
+
+        async def abort() -> None:
+            async with one_at_a_time:
+                await intake.abort()
+
+        def same(work: Callable[[], Awaitable[None]]) -> Callable[[Host], Awaitable[None]]:
+            async def step(host: Host) -> None:
+                if host is not other:
+                    raise Unavailable("that process has ended")
+                async with one_at_a_time:
+                    await work()
+
+            return step
+
+        try:
+            async for chunk in chunks:
+                await network.between(self._host, receiver, same(partial(intake.write, chunk)))
+            await network.between(self._host, receiver, same(intake.finish))
+        finally:
+            if not other.process.fenced:
+                other.process.start(abort)
+
+
+class Calls:
+    """Asks other members (``raftd.node.protocols.MemberClient``)."""
+
+    def __init__(self, host: SimulatedNode) -> None:
+        self._host = host
+
+    async def read_index(self, leader: int, timeout_s: float) -> int:
+        async def ask(host: Host) -> int:
+            return await cast("SimulatedNode", host).node.read_index(
+                timeout=timeout_s, reader=self._host.store_id
+            )
+
+        index = await self._host.world.network.between(self._host, leader, ask)
+        self._host.world.trace.count("follower read")
+        return index
+
+    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
+        async def ask(host: Host) -> StateDigest:
+            return cast("SimulatedNode", host).comparison.receive(self._host.store_id, own)
+
+        found = await self._host.world.network.between(self._host, member, ask)
+        if found.index == own.index:
+            self._host.world.trace.count("states compared")
+        return found
+
+    async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
+        """Accept every node."""
+
+    async def hand_off_output(self, remote: RemoteNode, *_: object, **__: object) -> int:
+        async def ask(_: Host) -> int:
+            return 0  # simulated tasks print nothing
+
+        if remote.store_id == self._host.store_id:
+            return 0
+        return await self._host.world.network.between(self._host, remote.store_id, ask)
+
+
+class SimulatedNode:
+    """One process of a node, from its start to its end (``tests.verification.sim.network.Host``)."""
+
+    def __init__(self, machine: Machine, process: Process, directory: DataDirectory) -> None:
+        self.machine = machine
+        self.world = world = machine.world
+        self.process = process
+        self.directory = directory
+        self.chain: list[bytes] = []
+        """The hash of the log up to each entry, by index. The checks maintain it."""
+        self.first_segment = directory.log.segment_sequence
+        self.seen: object = None
+        self.seen_commit = 0
+        plan = world.plan
+        self.seen_configuration = Configuration(())
+        recovered = directory.recovered
+        self.cluster_clock = cluster_clock = ClusterClock(machine.clock)
+        begin = load_initial_state(directory)
+        if begin.snapshot is None:
+            begin = replace(begin, state=State(plan.settings))
+        self.state_machine: StateMachine = StateMachine(begin.state)
+        self.members: MemberDirectory = MemberDirectory(self.state_machine, machine.store_id)
+        self.applier = WatchedApplier(self, self.state_machine, cluster_clock, begin.applied)
+        view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
+        log = WatchedLog(directory.log, machine.disk, machine.durable)
+        self.storage = WatchedStorage(
+            log,
+            self._on_durable,
+            self._fatal,
+            process=process,
+            latency_s=machine.disk_latency_s,
+            on_full=self._on_full,
+        )
+        self.storage.host = self
+        self.raw = RawNode(
+            plan.raft_config(machine.store_id, machine.random.randrange),
+            begin.configuration,
+            recovered.hard_state,
+            view,
+            applied=begin.applied[0],
+            on_transition=self._transition,
+            snapshot=begin.snapshot,
+        )
+        loop = RaftLoop(
+            raw=self.raw,
+            storage=self.storage,
+            view=view,
+            peers=self,
+            applier=self.applier,
+            clock=machine.clock,
+            cluster_clock=cluster_clock,
+            tick_ms=plan.tick_ms,
+            on_fatal=self._fatal,
+            random_u64=lambda: machine.random.getrandbits(64),
+        )
+        self.node: RaftNode = RaftNode(loop, Calls(self))
+        self.blobs = NodeBlobs(self)
+        self.member = MemberContext(
+            config=NodeConfig(
+                Path(DATA),
+                snapshot_entries=plan.snapshot_entries,
+                snapshot_log_bytes=1 << 40,
+                kept_entries=plan.kept_entries,
+                comparison_s=plan.comparison_s,
+            ),
+            local=simulated_node(CLUSTER_ID, machine.store_id, machine.name, f"{machine.name}:1"),
+            node=self.node,
+            applier=self.applier,
+            members=self.members,
+            client=Calls(self),
+            blobs=self.blobs.cluster,
+            clock=machine.clock,
+            cluster_clock=cluster_clock,
+        )
+        self._make_duties(plan)
+        self._make_executor(plan)
+
+    def _make_duties(self, plan: Plan) -> None:
+        self.snapshots = SnapshotManager(
+            WatchedFiles(self, self.directory.snapshots),
+            SnapshotStream(self),
+            self.applier,
+            self.node.loop,
+            self.member.config,
+            self._elsewhere,
+            chunk_bytes=plan.chunk_bytes,
+        )
+        self.comparison = ConsistencyChecker(self.member)
+        self.upkeep, self.departures, self.cleanup = self.blobs.duties(self.member)
+        self.membership = MembershipManager(self.member, self.departures)
+        self.own_membership = MembershipMonitor(self.member, self.directory, self._set_peers)
+        self.leadership = Leadership(self.member)
+        self.sessions = self.leadership.sessions
+        self.history = ChangeFeed(plan.max_changes)
+        self.history.listen_to(self.applier)
+
+    def _make_executor(self, plan: Plan) -> None:
+        machine = self.machine
+        config = ExecutorConfig(
+            node=NodeConfig(
+                Path(DATA),
+                listen=f"{machine.name}:1",
+                slots=plan.slots,
+                labels=own_labels(plan.seed, machine.store_id),
+                stop_grace_ms=GRACE_MS,
+            ),
+            store_id=machine.store_id,
+            name=machine.name,
+            kinds=KINDS,
+            lease_ms=plan.settings.lease_ms,
+            heartbeat_ms=plan.settings.lease_ms // 3,
+        )
+        self.pool = SimulatedPool(
+            config, self.process, machine.supervisor, self.blobs, self.world.checks.fail
+        )
+        self.attach = self.pool.attach = AttachLoop(
+            config,
+            self.directory.incarnation,
+            self._next_incarnation,
+            MemberLeaderWatch(self.member),
+            self,
+            self.pool.core,
+            machine.clock.boottime_ms,
+            machine.supervisor.set_lease,
+        )
+
+    @property
+    def store_id(self) -> int:
+        return self.machine.store_id
+
+    @property
+    def name(self) -> str:
+        """The node's name."""
+        return self.machine.name
+
+    @property
+    def state(self) -> State:
+        """The applied state."""
+        return self.state_machine.state
+
+    def start(self) -> None:
+        """Start the node."""
+        self.storage.start()
+        self.node.loop.start(self.leadership, self.snapshots)
+        self.world.network.up(self)
+        self.process.start(self._attach)
+        self.process.start(self.own_membership.run)
+        self.process.start(self.membership.run)
+        self.process.start(self.departures.run)
+        self.process.start(self.comparison.run)
+        self.process.start(self.comparison.propose_checks)
+        if self.world.plan.blobs:
+            self.process.start(self.upkeep.run)
+            self.process.start(self.cleanup.run)
+
+    async def stop(self) -> None:
+        """Stop the node gracefully."""
+        await self._stop_executor()
+        if self.machine.random.random() < 0.7:
+            await self.membership.step_down(2.0)
+        await self.snapshots.close()
+        await self.node.loop.stop()
+        self.storage.close()
+        self.directory.close()
+
+    async def _attach(self) -> None:
+        await self.machine.supervisor.connect(self.pool, self.world.plan.slots)
+        try:
+            await self.attach.run()
+        except StorageError as error:
+            self._fatal(error)
+
+    async def _stop_executor(self) -> None:
+        """End all attempts and report that, as ``raftd.executor.executor.Executor.stop`` does."""
+        try:
+            async with asyncio.timeout(STOP_S):
+                await self.attach.leave(GRACE_MS)
+        except TimeoutError:
+            self.world.trace.count("stopped before all ends were recorded")
+        self.machine.supervisor.disconnect(self.pool)
+
+    # Methods of ``raftd.node.protocols.PeerTransport``.
+
+    def send(self, messages: Sequence[Message]) -> None:
+        if not self.process.fenced:
+            self.world.checks.sent(self, messages)
+            self.world.network.send(self, messages)
+
+    # Methods of ``tests.verification.sim.network.Host``.
+
+    def hear(self, message: Message) -> None:
+        self.node.loop.deliver((message,))
+
+    def unreachable(self, store_id: int) -> None:
+        self.node.loop.report_unreachable(store_id)
+
+    def ended(self, store_id: int) -> None:
+        self.node.loop.report_exited(store_id)
+
+    async def serve_attach(self, stream: AttachPipe) -> None:
+        try:
+            await self.sessions.serve(stream, stream.write)
+        except RaftdError as error:
+            stream.refuse(error)
+
+    # Methods of ``raftd.executor.config.AttachTransport``.
+
+    async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
+        network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
+        await sleep(network.delay_s())
+        if network.drops(self.store_id, server_id) or network.drops(server_id, self.store_id):
+            await sleep(30)
+        if self.process.fenced:
+            raise Unavailable("this process has ended")
+        return network.open_pipe(self, server_id)
+
+    async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.ThreadRunner``)."""
+        await sleep(self.machine.random.random() * 0.003)
+        if self.process.fenced:
+            raise ShuttingDown("this process has ended")
+        return work(*args, **named)
+
+    async def _set_peers(self, _members: Sequence[RemoteNode]) -> None:
+        """Do nothing: the simulated network needs no connections."""
+
+    def _on_full(self, full: bool) -> None:
+        self.world.trace.count("disk has no room" if full else "disk has room again")
+        if not self.process.fenced:
+            self.node.loop.storage_full(full)
+
+    def segment_count(self) -> int:
+        """Return the number of log segments that have their final name."""
+        names = self.machine.disk.listdir(f"{DATA}/log")
+        return sum(parse_segment_name(name) is not None for name in names)
+
+    async def _next_incarnation(self) -> int:
+        if self.process.fenced:
+            raise ShuttingDown("this process has ended")
+        self.world.trace.count("incarnation given up")
+        return self.directory.next_incarnation()
+
+    def _on_durable(self, number: int) -> None:
+        if not self.process.fenced:
+            self.node.loop.durable(number)
+
+    def _transition(self, transition: Transition) -> None:
+        if not self.process.fenced:
+            self.world.checks.transition(self, transition)
+
+    def _fatal(self, error: BaseException) -> None:
+        if not self.process.fenced:
+            self.machine.fatal(self, error)
+
+
+class Machine:
+    """A machine, with everything that survives a restart of its node."""
+
+    def __init__(self, world: SimulatedWorld, store_id: int, *, joins: bool = False) -> None:
+        self.world = world
+        self.store_id = store_id
+        self.name = name_of(store_id)
+        self.random = Random(f"{world.plan.seed}/machine/{store_id}")
+        self.disk = SimulatedDisk()
+        self.clock = MachineClock(
+            world.loop.time, self.random.randrange(1, 10**9), self.random.randrange(-300, 300)
+        )
+        self.blob_disk = BlobDisk(Path(world.files.name, self.name), self.clock.monotonic_ms)
+        self.supervisor = Supervisor(
+            world.loop, self.clock, Random(f"{world.plan.seed}/slots/{store_id}"), world.running, world.trace
+        )
+        self.supervisor.blobs = world.plan.blobs
+        self.host: SimulatedNode | None = None
+        self.start_count = 0
+        self.damaged = False
+        """Whether its disk was damaged, so that the node may refuse to start."""
+        self.gone = False
+        """Whether the node refused to start because of its damaged disk. It never starts again."""
+        self.retired = False
+        """Whether the node was removed from the cluster."""
+        self.slow_ms = (1, 4)
+        self.on_next_write: Callable[[], None] | None = None
+        """Called in the middle of the next write."""
+        self.disk_errno: dict[str, int] = {}
+        hard_state = HardState(0, 0, 0) if joins else HardState(1, 0, 1)
+        entries = [] if joins else [genesis_entry(world.plan)]
+        init_directory(
+            DATA,
+            Identity(CLUSTER_ID, store_id, self.name),
+            hard_state,
+            entries,
+            fs=self.disk,
+            segment_bytes=world.plan.segment_bytes,
+        )
+        self.durable = Durable(RecoveredLog(hard_state, entries, None))
+
+    @property
+    def up(self) -> bool:
+        """Whether a node process runs."""
+        return self.host is not None
+
+    def disk_latency_s(self) -> float:
+        """Return how long the next write takes."""
+        least, most = self.slow_ms
+        takes_s = (least + self.random.random() * (most - least)) / 1000
+        if self.on_next_write is not None:
+            on_next_write, self.on_next_write = self.on_next_write, None
+            self.world.later(takes_s * self.random.random(), on_next_write)
+        return takes_s
+
+    def set_disk_errno(self, errno_by_step: dict[str, int]) -> None:
+        """Make these disk operations fail from now on."""
+        self.disk_errno = errno_by_step
+        self.disk.fail_on = self._refuse if errno_by_step else None
+
+    def _refuse(self, what: str, _path: str) -> int:
+        code = self.disk_errno.get(what, 0)
+        if code and self.random.randrange(3) == 0:
+            self.world.trace.count("disk full" if code == errno.ENOSPC else "fsync failed")
+            return code
+        return 0
+
+    # Start.
+
+    def start(self) -> None:
+        """Start the node, unless it runs already or cannot start."""
+        if self.host is None and not (self.gone or self.retired or self.world.ended):
+            self.start_count += 1
+            process = Process(self.world.loop, f"{self.name}.{self.start_count}")
+            process.call_soon(self._boot, process)
+
+    def _boot(self, process: Process) -> None:
+        if self.host is not None or self.gone or self.retired or self.world.ended:
+            return
+        world = self.world
+        if self._has_unfinished_snapshot():
+            world.trace.count("interrupted snapshot")
+        self.disk.fail_on = self._refuse if self.disk_errno else None
+        try:
+            directory = DataDirectory.open(
+                DATA,
+                fs=self.disk,
+                segment_bytes=world.plan.segment_bytes,
+                kept_entries=world.plan.kept_entries,
+            )
+        except (CorruptStore, LostEntries) as error:
+            self._refused(error)
+            return
+        except StorageFailed:
+            world.trace.say(f"{self.name} cannot start: its disk returns errors")
+            self.disk.kill_process()
+            world.later(1.0, self.start)
+            return
+        recovered = directory.recovered
+        world.trace.say(
+            f"{self.name} starts, incarnation {directory.incarnation}, {recovered.hard_state}, "
+            f"{len(recovered.entries)} entries, torn {recovered.torn_tail is not None}"
+        )
+        newest = directory.snapshots.newest
+        world.checks.recovered(self, recovered, 0 if newest is None else newest.index)
+        if recovered.base_index:
+            world.trace.count("started from a compacted log")
+        if self.damaged and self.world.checks.failure is None:
+            world.trace.count("damage went unnoticed")
+        self.host = SimulatedNode(self, process, directory)
+        world.checks.begins(self.host, recovered)
+        self.host.start()
+
+    def _has_unfinished_snapshot(self) -> bool:
+        directory = f"{DATA}/snapshots"
+        return self.disk.exists(directory) and any(
+            name.endswith(".tmp") for name in self.disk.listdir(directory)
+        )
+
+    def retire(self) -> None:
+        """Mark the node as removed from the cluster, so that it never starts again."""
+        self.retired = True
+        if self.host is not None:
+            self.kill(power=False)
+
+    def _refused(self, error: CorruptStore | LostEntries) -> None:
+        self.world.trace.say(f"{self.name} refuses to start: {error.message}")
+        self.gone = True
+        if self.damaged:
+            self.world.trace.count("lost end refused" if isinstance(error, LostEntries) else "damage refused")
+        else:
+            self.world.checks.fail("NoFalseDamage", f"a crash was reported as damage: {error.message}")
+
+    # Stop.
+
+    def kill(self, *, power: bool, silently: bool = False) -> None:
+        """Kill the process, or cut the machine's power."""
+        host = self.host
+        if host is None:
+            return
+        self._end(host, silently=silently or power)
+        if host.storage.writes:
+            self.world.trace.count("write in progress at a crash")
+        segments = host.segment_count()
+        host.storage.crash(self.disk, self.random)
+        if host.segment_count() > max(segments, host.directory.log.segment_sequence):
+            self.world.trace.count("interrupted roll")
+        if power:
+            self._power_off()
+        else:
+            self.disk.kill_process()
+        self.world.later(self.random.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
+
+    def _power_off(self) -> None:
+        self.blob_disk.power_off()
+        kept = self.random.choice((0, 500, 900, 1000))
+        pending = self.disk.pending_sectors()
+        survived = 0
+
+        def choose(_: int) -> bool:
+            nonlocal survived
+            reached = self.random.randrange(1000) < kept
+            survived += reached
+            return reached
+
+        self.disk.power_off(choose, lambda count: self.random.randrange(count + 1))
+        if pending and survived:
+            self.world.trace.count("unsynced write survived")
+
+    def stop(self, back_s: float) -> None:
+        """Ask the node to stop, and start it again this many seconds later."""
+        host = self.host
+        if host is not None:
+            host.process.start(lambda: self._stop(host, back_s))
+
+    async def _stop(self, host: SimulatedNode, back_s: float) -> None:
+        await host.stop()
+        if not host.process.fenced:
+            self.world.trace.count("stopped gracefully")
+            self._end(host, silently=False)
+            self.disk.kill_process()
+            self.world.later(back_s, self.start)
+
+    def fatal(self, host: SimulatedNode, error: BaseException) -> None:
+        """Handle a node that has ended itself after a fatal error."""
+        self.world.trace.say(f"{self.name} ends itself: {type(error).__name__}")
+        if isinstance(error, NotOnTheMedium):
+            self.world.checks.fail("DurableBeforeSend", f"{self.name}: {error}", error)
+        elif not isinstance(error, StorageFailed):
+            self.world.checks.fail("NodeKeepsRunning", f"{self.name} ended itself: {error!r}", error)
+        self._end(host, silently=False)
+        self.disk.kill_process()
+        self.supervisor.disconnect(host.pool)
+        self.world.later(0.5, self.start)
+
+    def _end(self, host: SimulatedNode, *, silently: bool) -> None:
+        self.host = None
+        rolled = host.directory.log.segment_sequence - host.first_segment
+        self.world.trace.count("segment rolled", rolled)
+        host.process.kill()
+        self.world.network.down(host, silently=silently)
+        self.world.checks.ends(host)

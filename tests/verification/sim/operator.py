@@ -1,0 +1,168 @@
+"""Simulated operator who changes the members, transfers the leadership and requests snapshots.
+
+Requests go to the current leader. If one is not answered, the operator reads its outcome from the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+from typing import TYPE_CHECKING, cast
+
+from raftd.errors import RaftdError
+from raftd.scheduler.state.members import MemberRecord, Standing
+from tests.verification.sim.network import Host
+
+if TYPE_CHECKING:
+    from tests.verification.sim.machine import Machine, SimulatedNode
+    from tests.verification.sim.world import SimulatedWorld
+
+MOST_MACHINES = 9
+"""Highest number of machines in one run, including removed ones."""
+MOST_VOTERS = 5
+CHANGE_S = 4.0
+
+
+class Operator:
+    """Changes the members, transfers the leadership and requests snapshots during a run."""
+
+    def __init__(self, world: SimulatedWorld) -> None:
+        self._world = world
+        self._random = Random(f"{world.plan.seed}/operator")
+        self._busy = False
+        self._waiting: list[Machine] = []
+        """Machines that run but are not members yet."""
+        self._being_removed: set[str] = set()
+        """Members whose removal was requested."""
+
+    async def change_members(self) -> None:
+        """Add, replace or remove a member, unless the last change is still in progress."""
+        if self._busy:
+            return
+        self._busy = True
+        try:
+            await self._change()
+        finally:
+            self._busy = False
+
+    async def transfer(self) -> None:
+        """Transfer the leadership to another node."""
+        to = self._random.choice(("", *(member.name for member in self._members())))
+        if await self._ask(lambda host: host.membership.transfer(to, timeout=CHANGE_S)):
+            self._world.trace.count("leadership transferred")
+
+    def can_lose(self, name: str) -> bool:
+        """Return whether this is a voter without which the cluster keeps its majority, whatever is under way."""
+        machines = [machine for machine in self._world.machines if not machine.retired]
+        views = {host.state.members for host in self._world.hosts}
+        voters = {member.name for member in self._members() if member.standing is Standing.VOTER}
+        is_settled = len(views) == 1 and all(machine.up for machine in machines)
+        is_joint = any(member.standing is Standing.LEAVING for member in self._members())
+        return is_settled and not is_joint and name in voters and len(voters - self._being_removed) >= 3
+
+    def snapshot(self) -> None:
+        """Have a node take a snapshot."""
+        hosts = self._world.hosts
+        if hosts:
+            host = self._random.choice(hosts)
+            host.process.start(lambda: _take(host))
+
+    def retire_non_members(self) -> None:
+        """Switch off the machines that the remaining members have removed from the cluster."""
+        remaining = self._remaining()
+        known = {member.store_id for member in _newest(remaining).state.members} if remaining else set()
+        for machine in self._world.machines:
+            if known and machine.store_id not in known:
+                machine.retire()
+
+    async def _change(self) -> None:
+        random, members = self._random, self._members()
+        voters = [member for member in members if member.voter]
+        what = random.choice(("add", "add", "replace", "remove", "promote"))
+        if what == "remove" and len(voters) > 1:
+            # Without a healthy voter, a cluster that has lost a disk might have no majority.
+            lost = [member for member in members if self._world.by_name(member.name).gone]
+            await self._remove(random.choice(lost or members))
+        elif what == "promote":
+            learners = [member.name for member in members if not member.voter]
+            if learners:
+                name = random.choice(learners)
+                await self._ask(lambda host: host.membership.promote(name, timeout=CHANGE_S))
+        elif what == "replace" and voters:
+            await self._add(random.choice(voters).name)
+        elif len(voters) < MOST_VOTERS:
+            await self._add("")
+        gone = set().union(*(host.state.removed_stores for host in self._remaining()))
+        for machine in self._world.machines:
+            if machine.store_id in gone:
+                self._world.later(0.5 + random.random() * 3, machine.retire)
+
+    async def _add(self, replaces: str) -> None:
+        world = self._world
+        if not self._waiting and len(world.machines) < MOST_MACHINES:
+            self._waiting.append(world.add_machine())
+        if not self._waiting:
+            return
+        machine = self._waiting[0]
+        machine.start()
+        world.copies.should_leave(replaces)
+        learner = self._random.random() < 0.2
+        added = await self._ask(
+            lambda host: host.membership.add(
+                machine.name,
+                machine.store_id,
+                f"{machine.name}:1",
+                learner=learner,
+                replaces=replaces,
+                timeout=CHANGE_S,
+            )
+        )
+        if added or any(member.store_id == machine.store_id for member in self._members()):
+            world.trace.count("member added")
+            self._waiting.remove(machine)
+
+    async def _remove(self, member: MemberRecord) -> None:
+        self._world.copies.should_leave(member.name)
+        self._being_removed.add(member.name)
+        led = any(host.node.is_leader and host.store_id == member.store_id for host in self._world.hosts)
+        if await self._ask(lambda host: host.membership.remove(member.name, timeout=CHANGE_S)):
+            self._world.trace.count("leader removed" if led else "member removed")
+
+    async def _ask(self, what: Callable[[SimulatedNode], Awaitable[object]]) -> bool:
+        """Send a request to the apparent leader; return whether it is known to have succeeded."""
+        leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
+        if not leaders:
+            return False
+
+        async def work(host: Host) -> object:
+            return await what(cast("SimulatedNode", host))
+
+        try:
+            await self._world.network.call(self._random.choice(leaders), work, CHANGE_S + 1)
+        except RaftdError as error:
+            self._world.trace.say(f"the operator got the error {error.code}: {error.message}")
+            return False
+        return True
+
+    def _members(self) -> tuple[MemberRecord, ...]:
+        hosts = self._world.hosts
+        return _newest(hosts).state.members if hosts else ()
+
+    def _remaining(self) -> list[SimulatedNode]:
+        """Return the nodes that have not applied their own removal.
+
+        A removed node may be the only one that knows that its removal is committed. Then it must first tell the others
+        (docs/internals/decisions/raft.md). So it is switched off only when one of the others knows about the removal.
+        """
+        return [host for host in self._world.hosts if host.store_id not in host.state.removed_stores]
+
+
+def _newest(hosts: Sequence[SimulatedNode]) -> SimulatedNode:
+    return max(hosts, key=lambda host: host.state.applied_index)
+
+
+async def _take(host: SimulatedNode) -> None:
+    try:
+        await host.snapshots.take_snapshot()
+    except RaftdError as error:
+        host.world.trace.say(f"{host.name} cannot take a snapshot: {error.code}")

@@ -1,0 +1,569 @@
+"""A second implementation of dependencies, placement and retries, whose results must match the scheduler's state.
+
+It covers dependencies, delays, queue timeouts, requirements, tasks with several slots, purges, settings and node
+settings. It uses only commands, replies and effects. ``ledger`` checks which attempt holds which slot.
+
+Each entry is read twice: first its effects, then its commands with their replies. So a check of one command may already
+see the effects of a later command of the entry. This hides no fault: the leader plans only between entries, so it never
+sees the state in the middle of an entry either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from graphlib import CycleError, TopologicalSorter
+from typing import Any
+
+from msgspec import structs
+
+from raftd.scheduler.state.commands import (
+    Cancel,
+    Command,
+    Occupy,
+    OccupyNew,
+    Purge,
+    RegisterNode,
+    Retry,
+    SetEligibility,
+    SetLabels,
+    SetPaused,
+    SetSettings,
+    Submit,
+    SubmitGraph,
+    Vacate,
+)
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Condition,
+    Dependency,
+    Eligibility,
+    FencingToken,
+    Placement,
+    Settings,
+    StopReason,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import (
+    Accepted,
+    Assigned,
+    Expired,
+    NodeUpdated,
+    Occupied,
+    Purged,
+    Registered,
+    Rejection,
+    Reply,
+    SettingsUpdated,
+    SlotFreed,
+    StopRequested,
+    TaskChange,
+    TaskChanged,
+)
+from tests.verification.sim.trace import Trace
+
+Answered = Sequence[tuple[Command, Reply]]
+
+
+class Broken(AssertionError):
+    """The scheduler's state differs from the expected one.
+
+    Attributes:
+        invariant: name of the broken invariant.
+    """
+
+    def __init__(self, invariant: str, what: str) -> None:
+        super().__init__(what)
+        self.invariant = invariant
+
+
+@dataclass(slots=True)
+class _Task:
+    """Expected state of one task.
+
+    Attributes:
+        started: whether the task has already started on a slot.
+        costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.returns``.
+    """
+
+    id: int
+    spec: TaskSpec
+    submitted_ms: int
+    after: tuple[Dependency, ...] = ()
+    job_id: int | None = None
+    state: TaskState = TaskState.PENDING
+    token: FencingToken | None = None
+    started: bool = False
+    costs: tuple[int, int, int] = (0, 0, 0)
+    ended_ms: int = 0
+    purged: bool = False
+    paused: bool = False
+
+
+@dataclass(slots=True)
+class _Job:
+    task_ids: range
+    left: int
+    limited: bool
+    ended_ms: int = 0
+    retries: list[_Task] = field(default_factory=list)
+    """Its retries and reused tasks. If there are any, its dependents may or may not be cancelled."""
+    reused_count: int = 0
+
+    @property
+    def reached_ids(self) -> list[int]:
+        """The tasks that a command for the job changes: all but the reused ones."""
+        return [*self.task_ids, *(task.id for task in self.retries if task.id >= self.task_ids.stop)]
+
+
+@dataclass(slots=True)
+class _Node:
+    labels: dict[str, str] = field(default_factory=dict)
+    set_labels: dict[str, str] = field(default_factory=dict)
+    eligibility: Eligibility = Eligibility.READY
+
+
+class Books:
+    """Expected state of all tasks and nodes in one run.
+
+    Attributes:
+        settings: the expected scheduler settings.
+    """
+
+    def __init__(self, settings: Settings, trace: Trace) -> None:
+        self.settings = settings
+        self._trace = trace
+        self._now_ms = 0
+        self._tasks: dict[int, _Task] = {}
+        self._jobs: dict[int, _Job] = {}
+        self._nodes: dict[str, _Node] = {}
+        self._dependents: dict[tuple[bool, int], list[_Task]] = {}
+        self._stops: dict[FencingToken, StopReason] = {}
+        # The following fields are only about the current entry, and are cleared before the next one.
+        self._ended: list[_Task] = []
+        self._affected: dict[int, _Task] = {}
+        """Tasks whose dependencies must be checked again."""
+        self._freed: set[int] = set()
+        """Tasks with an attempt that the log entry has ended."""
+        self._cancelled: list[_Task] = []
+        """Tasks that the log entry has cancelled without ending an attempt."""
+
+    def applied(
+        self, answered: Answered, effects: Sequence[object], cluster_time_ms: int, state: State
+    ) -> None:
+        """Record an applied entry and check it.
+
+        Raises:
+            Broken: the scheduler's state differs from the expected one.
+        """
+        self._now_ms = max(self._now_ms, cluster_time_ms)
+        self._ended.clear()
+        self._affected.clear()
+        self._freed.clear()
+        self._cancelled.clear()
+        self._effects(answered, effects)
+        replies = [reply for _, reply in answered]
+        for command, reply in answered:
+            self._command(command, reply, replies, state)
+        # Compare only after all commands are recorded: two commands of one entry may change the same setting.
+        if state.settings != self.settings:
+            raise Broken(
+                "SettingsAtomic", f"the settings are {state.settings}, but {self.settings} were requested"
+            )
+        self._settle()
+        for task in self._cancelled:
+            self._require_cause(task, answered)
+
+    def purged(self, task_id: int) -> bool:
+        """Return whether a client purged the task's record."""
+        return self._tasks[task_id].purged
+
+    # Effects.
+
+    def _effects(self, answered: Answered, effects: Iterable[object]) -> None:
+        vacated = {
+            command.token: command
+            for command, reply in answered
+            if isinstance(command, Vacate) and not isinstance(reply, Rejection)
+        }
+        expired = {reply.task_id for _, reply in answered if isinstance(reply, Expired)}
+        for effect in effects:
+            match effect:
+                case Assigned():
+                    task = self._tasks[effect.task.id]
+                    task.token = effect.attempt.token
+                    if effect.task.state is TaskState.RESERVED:
+                        task.state = TaskState.RESERVED
+                case StopRequested():
+                    waits = self._tasks[effect.task_id].state is TaskState.RESERVED
+                    if effect.reason is StopReason.WITHDRAWN and not waits:
+                        raise Broken(
+                            "CostsCorrect", f"t{effect.task_id} was withdrawn although it has already started"
+                        )
+                    self._stops[effect.token] = effect.reason
+                case SlotFreed():
+                    self._attempt_ended(effect, vacated.get(effect.token))
+                case TaskChanged():
+                    self._changed(effect, expired)
+                case _:
+                    pass
+
+    def _attempt_ended(self, effect: SlotFreed, command: Vacate | None) -> None:
+        """Count the end of an attempt as a failure, as a crash, or as a return to the queue."""
+        task = self._tasks[effect.task_id]
+        self._freed.add(task.id)
+        stop = self._stops.pop(effect.token, None)
+        outcome = AttemptOutcome.LOST if command is None else command.outcome
+        waited = task.state is TaskState.RESERVED
+        if waited:
+            task.state = TaskState.PENDING
+        if command is not None and command.started_at_ms:
+            task.started = True
+        failures, crashes, returns = task.costs
+        if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.WITHDRAWN) or stop is StopReason.CANCELLED:
+            return
+        if stop is StopReason.DRAINED:
+            self._trace.count("stopped by a drain")
+        elif stop is StopReason.TIMED_OUT or outcome in (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT):
+            failures += 1
+        elif outcome is AttemptOutcome.LOST and waited:
+            self._trace.count("lost before its turn")
+        elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
+            crashes += 1
+        else:
+            returns += 1
+        task.costs = failures, crashes, returns
+
+    def _changed(self, effect: TaskChanged, expired: set[int]) -> None:
+        now = effect.task
+        if effect.change is TaskChange.SUBMITTED:
+            self._tasks[now.id] = _Task(now.id, now.spec, self._now_ms, now.after)
+            return
+        task = self._tasks[now.id]
+        if (now.failures, now.crashes, now.returns) != task.costs:
+            raise Broken(
+                "CostsCorrect",
+                f"t{task.id} has {(now.failures, now.crashes, now.returns)} failures, crashes and returns, "
+                f"but should have {task.costs}",
+            )
+        if effect.change is TaskChange.RUNNING:
+            token = now.attempts[-1].token
+            if token != task.token:
+                raise Broken(
+                    "OnlyCurrentTokenAccepted",
+                    f"t{task.id} was assigned with {task.token}, but runs with {token}",
+                )
+            if self._stops.get(token) is StopReason.WITHDRAWN:
+                del self._stops[token]
+            if not task.started and task.spec.delay_ms:
+                self._trace.count("delay passed")
+            if not task.started and task.after:
+                self._trace.count("ran after its dependencies")
+            task.started = True
+        elif effect.change is TaskChange.FAILED and task.id not in self._freed:
+            self._require_expired(task, expired)
+        elif effect.change is TaskChange.CANCELLED and task.id not in self._freed:
+            self._cancelled.append(task)
+        task.state = now.state
+        if now.state.terminal:
+            self._end(task)
+
+    def _end(self, task: _Task) -> None:
+        task.ended_ms = self._now_ms
+        self._ended.append(task)
+
+    def _require_expired(self, task: _Task, expired: set[int]) -> None:
+        spec = task.spec
+        since_ms = max(task.submitted_ms + spec.delay_ms, *(self._ended_ms(one) for one in task.after), 0)
+        fine = task.id in expired and spec.queue_timeout_ms and not task.started
+        if not fine or self._now_ms < since_ms + spec.queue_timeout_ms:
+            raise Broken(
+                "QueueTimeouts",
+                f"t{task.id} had a queue timeout at {self._now_ms}: {spec.queue_timeout_ms} ms since {since_ms}, "
+                f"started {task.started}",
+            )
+        self._trace.count("queue timeout")
+
+    # Commands.
+
+    def _command(self, command: Command, reply: Reply, replies: Sequence[Reply], state: State) -> None:
+        if isinstance(command, Submit | SubmitGraph | Retry):
+            self._submission(command, reply)
+            if isinstance(reply, Accepted) and not reply.duplicate:
+                self._reused(reply, state)
+                if isinstance(command, Retry):
+                    self._retried(reply, state)
+        elif isinstance(command, Occupy | OccupyNew):
+            if isinstance(reply, Occupied):
+                self._placed(command, reply, replies)
+        elif isinstance(command, Purge):
+            if isinstance(reply, Purged):
+                self._purged(command, reply, state)
+        else:
+            self._operator_command(command, reply)
+
+    def _operator_command(self, command: Command, reply: Reply) -> None:
+        """Record a command of an operator, or the registration of a node."""
+        match command:
+            case RegisterNode() if isinstance(reply, Registered):
+                self._nodes.setdefault(command.name, _Node()).labels = dict(command.labels)
+            case SetEligibility() if isinstance(reply, NodeUpdated):
+                self._nodes[command.name].eligibility = command.eligibility
+                self._trace.count(f"node {command.eligibility.name.lower()}")
+            case SetLabels() if isinstance(reply, NodeUpdated):
+                labels = self._nodes[command.name].set_labels
+                labels |= dict(command.set)
+                for name in command.remove:
+                    labels.pop(name, None)
+                self._trace.count("labels set")
+            case SetPaused() if not isinstance(reply, Rejection):
+                for task_id in self._reached_by(command):
+                    self._tasks[task_id].paused = command.paused
+                    self._trace.count("tasks paused", command.paused and not self._tasks[task_id].ended_ms)
+            case SetSettings():
+                if isinstance(reply, SettingsUpdated):
+                    changes: dict[str, Any] = dict(command.changes)
+                    if "placement" in changes:
+                        changes["placement"] = Placement(changes["placement"])
+                    self.settings = structs.replace(self.settings, **changes)
+                self._trace.count(
+                    "settings set" if isinstance(reply, SettingsUpdated) else "settings refused"
+                )
+            case _:
+                pass
+
+    def _reached_by(self, command: Cancel | SetPaused) -> list[int]:
+        return [command.task_id or 0] if command.job_id is None else self._jobs[command.job_id].reached_ids
+
+    def _submission(self, command: Submit | SubmitGraph | Retry, reply: Reply) -> None:
+        if isinstance(command, SubmitGraph):
+            self._cycles(command, reply)
+        if not isinstance(reply, Accepted) or reply.duplicate:
+            return
+        limited, parts = self._parts(command, reply)
+        if reply.job_id is not None:
+            self._jobs[reply.job_id] = _Job(reply.task_ids, reply.count, limited)
+        for task_id, (spec, after) in zip(reply.task_ids, parts, strict=True):
+            self._made(task_id, spec, after, reply.job_id)
+
+    def _parts(
+        self, command: Submit | SubmitGraph | Retry, reply: Accepted
+    ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
+        """Return whether failed tasks end the job, and a list of its tasks with their dependencies."""
+        # tests/raftd/scheduler checks how partners and the tasks of a retry are chosen.
+        made = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
+        if isinstance(command, Submit):
+            limited = command.array is not None and command.array.max_failures > 0
+            if any(one.condition is Condition.EACH for one in command.after):
+                self._trace.count("arrays paired")
+                return limited, [(command.spec, after) for _, after in made]
+            if command.replaces:  # it takes over the pause
+                return False, [(structs.replace(command.spec, paused=made[0][0].paused), ())]
+            return limited, [(command.spec, command.after)] * reply.count
+        if isinstance(command, SubmitGraph):
+            self._trace.count("graph accepted")
+            first = reply.first_task_id
+            parts: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
+            for task in command.tasks:
+                within = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
+                parts.append((task.spec, (*task.after_others, *within)))
+            return command.max_failures > 0, parts
+        if command.job_id is not None:
+            self._trace.count("job retried")
+            return self._jobs[command.job_id].limited, made
+        self._trace.count("submitted again")
+        old = self._tasks[command.task_id]
+        if old.spec.cron:
+            return False, made
+        if not old.state.terminal or old.purged:
+            raise Broken("TasksConserved", f"t{old.id} was resubmitted although it is {old.state.name}")
+        return False, [(old.spec, self._tasks[reply.first_task_id].after)]
+
+    def _reused(self, reply: Accepted, state: State) -> None:
+        if (record := state.jobs.get(reply.job_id or 0)) and record.reused:
+            job = self._jobs[record.id]
+            job.retries += [self._tasks[one.task_id] for one in record.reused]
+            job.reused_count = len(record.reused)
+            self._trace.count("tasks reused")
+
+    def _retried(self, reply: Accepted, state: State) -> None:
+        """Record the tasks that a retry has brought back. tests/raftd/scheduler checks which ones these must be."""
+        for task_id in range(reply.first_task_id, reply.task_ids.stop + reply.revived_count):
+            task = self._tasks[task_id]
+            if task_id not in reply.task_ids:
+                self._made(task_id, task.spec, task.after, None)
+            for job_id in record.counts_in if (record := state.tasks.get(task_id)) else ():
+                if job_id in self._jobs:  # otherwise, a later command of this entry reuses the task
+                    self._jobs[job_id].retries.append(task)
+
+    def _made(self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None) -> None:
+        task = self._tasks[task_id]
+        if task.spec != spec:
+            raise Broken("AckedKept", f"t{task_id} is {task.spec}, but {spec} was submitted")
+        task.after, task.job_id = after, job_id
+        for one in after:
+            if self._is_forgotten(one):
+                raise Broken("DependenciesHold", f"t{task_id} depends on {one}, which was purged")
+            if self._ended_ms(one):
+                self._trace.count("depended on an ended task")
+            self._dependents.setdefault((one.job, one.target), []).append(task)
+        if after:
+            self._affected[task_id] = task
+
+    def _cycles(self, command: SubmitGraph, reply: Reply) -> None:
+        try:
+            TopologicalSorter(
+                {at: [edge.position for edge in task.after] for at, task in enumerate(command.tasks)}
+            ).prepare()
+            cyclic = False
+        except CycleError:
+            cyclic = True
+        if cyclic and isinstance(reply, Accepted):
+            raise Broken("DependenciesHold", f"{command.request_id} contains a cycle, but was accepted")
+        if isinstance(reply, Rejection) and "cycle" in reply.message:
+            self._trace.count("cycle refused")
+            if not cyclic:
+                raise Broken(
+                    "DependenciesHold",
+                    f"{command.request_id} contains no cycle, but was refused: {reply.message}",
+                )
+
+    def _placed(self, command: Occupy | OccupyNew, reply: Occupied, replies: Sequence[Reply]) -> None:
+        task, node = self._tasks[reply.task_id], self._nodes[command.node]
+        if isinstance(command, OccupyNew):
+            made = replies[command.position]
+            if not isinstance(made, Accepted) or made.duplicate or task.id not in made.task_ids:
+                raise Broken(
+                    "PlacedAfterSubmit", f"t{task.id} was placed, but its submission was answered by {made}"
+                )
+        if task.paused:
+            raise Broken("PausedStay", f"t{task.id} was placed while it was paused")
+        slots = {command.slot, *command.extra_slots}
+        if len(slots) != task.spec.slots:
+            raise Broken("PlacedAsRequired", f"t{task.id} got the slots {slots}, but needs {task.spec.slots}")
+        if len(slots) > 1:
+            self._trace.count("several slots occupied")
+        if node.eligibility is not Eligibility.READY:
+            raise Broken(
+                "PlacedAsRequired",
+                f"t{task.id} was placed on {command.node}, which is {node.eligibility.name}",
+            )
+        labels = {**node.labels, **node.set_labels}
+        if any(labels.get(name) != value for name, value in task.spec.require):
+            raise Broken(
+                "PlacedAsRequired",
+                f"t{task.id} requires {task.spec.require}, but {command.node} has {labels}",
+            )
+        if task.spec.needs is not None:
+            self._trace.count("needs met")
+        if task.spec.require:
+            self._trace.count("required label found")
+        if self._now_ms < task.submitted_ms + task.spec.delay_ms:
+            raise Broken("DependenciesHold", f"t{task.id} was placed before its delay had passed")
+        for one in task.after:
+            self._trace.count("ran after a failure", one.condition is Condition.FAILED)
+            if not self._ended_ms(one) or self._has_wrong_end(one):
+                raise Broken(
+                    "DependenciesHold", f"t{task.id} was placed before its dependency {one} was fulfilled"
+                )
+
+    def _purged(self, command: Purge, reply: Purged, state: State) -> None:
+        refused = {name for name, _ in reply.refused}
+        gone = [task_id for task_id in command.task_ids if f"t{task_id}" not in refused]
+        for job_id in command.job_ids:
+            if f"j{job_id}" not in refused:
+                gone += [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
+        if command.ended_before_ms:
+            gone += self._purged_by_age(command, state)
+        for task_id in gone:
+            task = self._tasks[task_id]
+            if not task.state.terminal or task.purged:
+                raise Broken("TasksConserved", f"t{task_id} was purged while it was {task.state.name}")
+            if state.tasks.get(task_id) is not None:
+                raise Broken("TasksConserved", f"t{task_id} was purged, but still exists")
+            task.purged = True
+        if reply.count != len(gone):
+            raise Broken("TasksConserved", f"{reply.count} tasks were purged, but {len(gone)} are gone")
+        self._trace.count("purged", len(gone))
+        self._trace.count("purge refused", len(refused))
+
+    def _purged_by_age(self, command: Purge, state: State) -> list[int]:
+        old = [
+            task
+            for task in self._tasks.values()
+            if task.state.terminal and not task.purged and task.ended_ms < command.ended_before_ms
+            if not command.states or task.state in command.states
+        ]
+        kept = [task for task in old if state.tasks.get(task.id) is not None]
+        if any(task not in self._ended for task in kept):
+            raise Broken("TasksConserved", f"{[task.id for task in kept]} should have been purged")
+        return [task.id for task in old if task not in kept]
+
+    # Consequences of the entry.
+
+    def _settle(self) -> None:
+        """Check that tasks whose dependency failed are cancelled in the same entry."""
+        for task in self._ended:
+            self._look_at_dependents(False, task.id)
+            job = None if task.job_id is None else self._jobs[task.job_id]
+            if job is not None:
+                job.left -= 1
+                if not job.left and task.job_id is not None:
+                    job.ended_ms = self._now_ms
+                    self._look_at_dependents(True, task.job_id)
+        for task in self._affected.values():
+            if self._cannot_run(task) and not self._waits_for_retries(task):
+                if task.state is not TaskState.CANCELLED:
+                    raise Broken(
+                        "DependenciesHold", f"t{task.id} is {task.state.name}, but a dependency has failed"
+                    )
+                self._trace.count("cancelled with its dependency")
+
+    def _look_at_dependents(self, job: bool, target: int) -> None:
+        for task in self._dependents.get((job, target), ()):
+            self._affected[task.id] = task
+
+    def _require_cause(self, task: _Task, answered: Answered) -> None:
+        asked = any(
+            isinstance(command, Cancel) and task.id in self._reached_by(command) for command, _ in answered
+        )
+        if task.spec.cron:
+            new = [
+                command.spec for command, _ in answered if isinstance(command, Submit) and command.replaces
+            ]
+            asked |= (task.spec.owner, task.spec.name) in [(spec.owner, spec.name) for spec in new]
+        limited = any(job.limited and task.id in job.reached_ids for job in self._jobs.values())
+        if not asked and not limited and not self._cannot_run(task) and not self._waits_for_retries(task):
+            raise Broken("DependenciesHold", f"t{task.id} was cancelled without a reason")
+
+    def _waits_for_retries(self, task: _Task) -> bool:
+        return any(one.job and self._jobs[one.target].retries for one in task.after)
+
+    def _cannot_run(self, task: _Task) -> bool:
+        return any(self._ended_ms(one) and self._has_wrong_end(one) for one in task.after)
+
+    def _has_wrong_end(self, one: Dependency) -> bool:
+        if one.condition is Condition.FAILED:  # a job may have been repaired after its failure
+            return self._has_succeeded(one) and not (one.job and self._jobs[one.target].retries)
+        return one.condition is Condition.OK and not self._has_succeeded(one)
+
+    def _ended_ms(self, one: Dependency) -> int:
+        """Return the time at which the dependency ended, or 0 if it has not ended."""
+        return (self._jobs if one.job else self._tasks)[one.target].ended_ms
+
+    def _has_succeeded(self, one: Dependency) -> bool:
+        if one.job:
+            job = self._jobs[one.target]
+            tasks = (*map(self._tasks.__getitem__, job.task_ids), *job.retries)
+            return (
+                sum(task.state is TaskState.SUCCEEDED for task in tasks)
+                == len(job.task_ids) + job.reused_count
+            )
+        return self._tasks[one.target].state is TaskState.SUCCEEDED
+
+    def _is_forgotten(self, one: Dependency) -> bool:
+        if one.job:
+            return all(self._tasks[task_id].purged for task_id in self._jobs[one.target].task_ids)
+        return self._tasks[one.target].purged

@@ -1,0 +1,125 @@
+"""Simulated operator who changes node settings, labels and scheduler settings.
+
+The changes are random while there are faults. At the end ``release`` makes every task runnable.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, cast
+
+from raftd.errors import RaftdError
+from raftd.scheduler.state.commands import Cancel, Command, SetEligibility, SetLabels, SetPaused, SetSettings
+from raftd.scheduler.state.indexes import tasks_for_job
+from raftd.scheduler.state.model import Eligibility, Health, Node, Placement
+from raftd.scheduler.state.replicated import State
+from tests.verification.sim.loop import sleep
+from tests.verification.sim.network import Host
+
+if TYPE_CHECKING:
+    from tests.verification.sim.machine import SimulatedNode
+    from tests.verification.sim.world import SimulatedWorld
+
+LABELS = ("disk", "zone")
+"""Every node has both labels, each with the value 0 or 1. Some tasks require the value 1 for one label or both."""
+OFFERS = {"gpus": "0,1", "mem": "8G"}
+"""What every node offers. The steward lowers it for a while."""
+TIMEOUT_S = 2.0
+
+
+def own_labels(seed: int, store_id: int) -> dict[str, str]:
+    """Return the labels from a node's own configuration."""
+    random = Random(f"{seed}/labels/{store_id}")
+    return {name: random.choice("01") for name in LABELS} | OFFERS
+
+
+class Steward:
+    """Changes the settings and labels of the cluster during a run."""
+
+    def __init__(self, world: SimulatedWorld) -> None:
+        self._world = world
+        self._random = Random(f"{world.plan.seed}/steward")
+
+    async def run(self, until_s: float) -> None:
+        """Change a setting now and then until this time."""
+        while self._world.plan.setting_change_every_s:
+            await sleep(self._random.expovariate(1 / self._world.plan.setting_change_every_s))
+            if self._world.loop.time() >= until_s:
+                return
+            state = self._state()
+            if state is not None and state.nodes:
+                await self._say((self._something(state),))
+
+    async def release(self) -> None:
+        """Make every node accept all tasks, resume all tasks and cancel all schedules, until the run has ended."""
+        while not self._world.clients_stopped:
+            state = self._state()
+            if state is not None:
+                words = [word for node in state.nodes.values() for word in self._releasing(state, node)]
+                words += [
+                    SetPaused(False, task_id) for task_id in tasks_for_job(state.indexes.paused, 0, limit=20)
+                ]
+                words += [Cancel(task.id) for task, _ in state.schedules()][:20]
+                if words:
+                    await self._say(tuple(words))
+            await sleep(0.5)
+
+    def _something(self, state: State) -> Command:
+        random = self._random
+        name = random.choice(sorted(state.nodes))
+        what = random.randrange(10)
+        if what < 3:
+            return SetEligibility(name, Eligibility.READY)
+        if what < 4:
+            return SetEligibility(name, Eligibility.CORDONED)
+        if what < 6:
+            deadline_ms = random.choice((0, 1, state.cluster_time_ms + random.choice((50, 500, 2_000))))
+            return SetEligibility(name, Eligibility.DRAINING, deadline_ms)
+        if what < 8:
+            if self._world.plan.shared and random.random() < 0.5:
+                return SetLabels(name, (random.choice((("gpus", "1"), ("mem", "4G"), *OFFERS.items())),))
+            label = random.choice(LABELS)
+            if random.random() < 0.3:
+                return SetLabels(name, (), (label,))
+            return SetLabels(name, ((label, random.choice("01")),))
+        changes = (
+            ("placement", random.choice((Placement.SPREAD, Placement.BINPACK))),
+            ("ageing_ms", random.choice((0, 1_000, 300_000))),
+            ("reserve_depth", random.choice((0, 1, 2, 8))),
+            ("max_dependencies", random.choice((3, 1_000))),
+        )
+        chosen = random.sample(changes, random.choice((1, 2)))
+        if random.random() < 0.25:
+            # One invalid setting makes the whole request invalid, so that none of the others may be applied either.
+            chosen.append(("max_graph", 0))
+        return SetSettings(tuple((setting, int(value)) for setting, value in chosen))
+
+    def _releasing(self, state: State, node: Node) -> list[Command]:
+        if node.health is not Health.UP or node.store_id in state.removed_stores:
+            return []
+        words: list[Command] = []
+        if node.eligibility is not Eligibility.READY:
+            words.append(SetEligibility(node.name, Eligibility.READY))
+        wanted = dict.fromkeys(LABELS, "1") | OFFERS
+        if wanted != {name: dict(node.all_labels).get(name) for name in wanted}:
+            words.append(SetLabels(node.name, tuple(sorted(wanted.items()))))
+        return words
+
+    def _state(self) -> State | None:
+        """Return the state of the node that has applied the most entries; None if no node runs."""
+        hosts = self._world.hosts
+        return max(hosts, key=lambda host: host.state.applied_index).state if hosts else None
+
+    async def _say(self, words: tuple[Command, ...]) -> None:
+        """Send commands to a node that believes it is the leader. ``ledger`` and ``books`` check their effects."""
+        leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
+        if not leaders:
+            return
+
+        async def work(host: Host) -> object:
+            return await cast("SimulatedNode", host).node.propose(words, timeout=TIMEOUT_S)
+
+        try:
+            await self._world.network.call(self._random.choice(leaders), work, TIMEOUT_S + 1)
+        except RaftdError as error:
+            self._world.trace.say(f"the steward got the error {error.code}")

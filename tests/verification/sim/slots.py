@@ -1,0 +1,260 @@
+"""The real ``SlotPool`` with simulated slot processes and the blob store of the node.
+
+After each event, ``SimulatedPool`` checks that the node has forgotten no attempt, and knows where each one is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+from typing import ParamSpec, TypeVar, cast
+
+from raftd.errors import StaleToken, TooManyWaiting
+from raftd.executor.config import ExecutorConfig
+from raftd.executor.oom_monitor import OomMonitor
+from raftd.executor.slot_core import SlotCore
+from raftd.executor.slot_link import BlobTransfers, SlotLink
+from raftd.executor.slot_pool import SlotPool
+from raftd.executor.slot_states import AttemptState
+from raftd.output.store import OutputStore
+from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.model import AttemptOutcome, BlobRef, FencingToken
+from raftd.slot.frames import Frame, RunRequest
+from tests.raftd.executor.slot_world import check_agreement
+from tests.verification.sim.blobs import NodeBlobs, content_of
+from tests.verification.sim.executor import SlotProcess, Supervisor
+from tests.verification.sim.loop import Process, sleep
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "on_stored")
+"""The events of the core that come neither from a slot process nor from a timer."""
+
+PAUSE_S = 0.002
+WAITS_EVERY = 8
+"""Attempts whose token is a multiple of this wait for other tasks during half of their time."""
+
+HAVE_BEGUN = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.CRASHED)
+"""An attempt that has not begun cannot end like this."""
+
+
+class SimulatedLink:
+    """The connection of ``raftd`` to a simulated slot process, with the methods of ``SlotLink`` that the pool uses."""
+
+    def __init__(self, process: SlotProcess, pool: SimulatedPool) -> None:
+        self.process = process
+        self.slot = process.index
+        self.serial = process.serial
+        self.queue = self
+        self._pool = pool
+        self._will_read = False
+        process.on_sent = self._read_soon
+        if process.frames:
+            self._read_soon()
+
+    @property
+    def run_dir(self) -> Path | None:
+        """A simulated process has no directory. If it had one, the pool would remove that directory."""
+        return None
+
+    # Methods of ``frames.QueueWriter``.
+
+    def put(self, request: RunRequest) -> bool:
+        is_valid = self._pool.now_ms() < request.deadline_ms
+        self._pool.require("LeaseHeld", is_valid, f"{request.token} is sent without a lease")
+        return self.process.put(request)
+
+    def drain_queue(self) -> frozenset[str]:
+        return self.process.drain_queue(self.process.race)
+
+    # Methods of ``SlotLink``.
+
+    def send(self, frame: Frame) -> None:
+        self.process.receive(frame)
+
+    def drain(self) -> None:
+        self._read()
+        self.drain_output()
+
+    def drain_output(self) -> None:
+        task_id, self.process.written = self.process.written, 0
+        if task_id:
+            output = self._pool.current_output(cast(SlotLink, self))
+            is_right = output is not None and output.key[0] == task_id
+            self._pool.require("OutputBelongs", is_right, f"another attempt gets the output of t{task_id}")
+
+    def close(self) -> None:
+        self.process.on_sent = lambda: None
+
+    def _read_soon(self) -> None:
+        if not self._will_read:
+            self._will_read = True
+            self._pool.process.call_soon(self._read)
+
+    def _read(self) -> None:
+        self._will_read = False
+        frames, self.process.frames = self.process.frames, []
+        if frames and self._pool.on_frames(cast(SlotLink, self), frames):
+            self._will_read = True
+            self._pool.process.call_later(PAUSE_S, self._read)
+
+
+class SimulatedResults(BlobTransfers):
+    """Stores results after a random time. Some cannot be read."""
+
+    def __init__(self, blobs: NodeBlobs, random: Random) -> None:
+        super().__init__(blobs, 0)
+        self._random = random
+
+    async def store(self, path: bytes, task_id: int) -> BlobRef | str:
+        await sleep(3 * self._random.random() ** 4)
+        if self._random.random() < 0.1:
+            return "the disk is damaged"
+        return await self._put(content_of(path), task_id)
+
+    def remove_file(self, path: bytes) -> None:
+        """Do nothing: there is no file."""
+
+
+class EnoughMemory(OomMonitor):
+    """A machine that never runs out of memory. The real class reads the state of the machine that runs the test."""
+
+    def __init__(self) -> None:
+        """Read nothing."""
+
+    def explain(self, reason: str, *, sigkill: bool) -> str:
+        return reason
+
+
+class AcceptingCore(SlotCore):
+    """The real core. It adds each new attempt to ``accepted``, and removes those that it must discard."""
+
+    def __init__(self, pool: SlotPool, config: ExecutorConfig, accepted: set[FencingToken]) -> None:
+        super().__init__(pool, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
+        self._accepted = accepted
+
+    def assign(self, assignment: Assignment) -> None:
+        if not self.is_stale(assignment):
+            self._accepted.add(assignment.token)
+        super().assign(assignment)
+
+    def discard(self, tokens: Iterable[FencingToken]) -> None:
+        tokens = list(tokens)
+        self._accepted.difference_update(tokens)
+        super().discard(tokens)
+
+
+class SimulatedPool(SlotPool):
+    """The slots as one process of a node sees them.
+
+    Args:
+        config: the executor's settings.
+        process: the process of the node.
+        supervisor: the machine's supervisor.
+        blobs: stores results and output files.
+        on_violation: called with a broken invariant and a description.
+    """
+
+    def __init__(
+        self,
+        config: ExecutorConfig,
+        process: Process,
+        supervisor: Supervisor,
+        blobs: NodeBlobs,
+        on_violation: Callable[[str, str], None],
+    ) -> None:
+        super().__init__(
+            config,
+            supervisor.clock.boottime_ms,
+            SimulatedResults(blobs, supervisor.random),
+            OutputStore(config.node.data_dir, 0),
+            EnoughMemory(),
+        )
+        self.process = process
+        self.control = supervisor
+        self._on_violation = on_violation
+        self._accepted: set[FencingToken] = set()
+        self.core = AcceptingCore(self, config, self._accepted)
+        for event in EVENTS:
+            setattr(self.core, event, self._check_after(getattr(self.core, event)))
+        self._begun: set[FencingToken] = set()
+        self._is_busy = False
+
+    def on_started(self, process: SlotProcess) -> None:
+        """Connect to a new slot process, as ``on_spawned`` does."""
+        self._links[process.index] = cast(SlotLink, SimulatedLink(process, self))
+        process.on_begin = self._on_begin
+
+    def _on_begin(self, request: RunRequest, takes_s: float) -> None:
+        token = FencingToken(*map(int, request.token.split(".")))
+        self._begun.add(token)
+        if token.counter % WAITS_EVERY == 0 and request.kind != "noop":
+            self.process.start(lambda: self._wait(token, takes_s / 2))
+
+    async def _wait(self, token: FencingToken, for_s: float) -> None:
+        """Let an attempt wait for other tasks, which can run in its place."""
+        try:
+            with self.core.declare_waiting(token):
+                self._check()
+                await sleep(for_s)
+        except (StaleToken, TooManyWaiting):  # it has ended, or too many attempts wait
+            return
+
+    # Checks.
+
+    def require(self, invariant: str, holds: bool, otherwise: str) -> None:
+        """Record a broken invariant."""
+        if not holds and not self.process.fenced:
+            self._on_violation(invariant, f"{self._config.name}: {otherwise}")
+
+    def _check_after(self, event: Callable[P, T]) -> Callable[P, T]:
+        def checked(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self._busy():
+                return event(*args, **kwargs)
+
+        return checked
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        return super().call_later(delay_ms, self._check_after(callback))
+
+    def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
+        with self._busy():
+            return super().on_frames(link, frames)
+
+    def _disconnect(self, link: SlotLink, outcome: AttemptOutcome, reason: str) -> None:
+        with self._busy():
+            super()._disconnect(link, outcome, reason)
+
+    @contextmanager
+    def _busy(self) -> Iterator[None]:
+        """Check after this block, but not inside it: the pool may handle several events in it."""
+        was_busy, self._is_busy = self._is_busy, True
+        yield
+        self._is_busy = was_busy
+        if not was_busy:
+            self._check()
+
+    def end_attempt(self, attempt: AttemptState, ended: AttemptEnded | None, can_defer: bool) -> None:
+        if ended is not None:
+            self._check_end(ended)
+        super().end_attempt(attempt, ended, can_defer)
+
+    def _check_end(self, ended: AttemptEnded) -> None:
+        self.require("EndsOnce", ended.token in self._accepted, f"{ended.token} ends again, or was discarded")
+        self._accepted.discard(ended.token)
+        has_begun = ended.token in self._begun
+        is_right = has_begun == (ended.started_at_ms > 0) and (has_begun or ended.outcome not in HAVE_BEGUN)
+        self.require(
+            "EndsAsItWas", is_right, f"{ended.token} had {'' if has_begun else 'not '}begun: {ended}"
+        )
+
+    def _check(self) -> None:
+        processes = {index: cast(SimulatedLink, link).process for index, link in self._links.items()}
+        try:
+            assert self.core.tokens() == self._accepted, "an attempt is neither here nor reported"
+            check_agreement(self.core, processes, self.now_ms())
+        except AssertionError as error:
+            self.require("NoneForgotten", False, str(error))

@@ -1,0 +1,367 @@
+"""The work of the storage thread, done by timers of the simulated loop, and a record of what is certainly durable.
+
+``SteppedStorage`` runs the real batching and the real log at simulated times. ``Durable`` keeps its own record of what
+was synced, so that a mistake in the log is noticed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from random import Random
+
+from raftd.errors import StorageError
+from raftd.raft.types import Entry, HardState, Snapshot
+from raftd.storage.errors import StorageFull
+from raftd.storage.replay import RecoveredLog
+from raftd.storage.snapshot_files import SnapshotWriter
+from raftd.storage.wal import Wal
+from raftd.storage.writer_thread import FULL_RETRY_S, IDLE_FLUSH_S, DurableLog, StorageThread
+from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
+from tests.verification.sim.loop import Process
+from tests.verification.sim.plan import DATA
+
+_PREPARE_S = 0.002
+LOG = f"{DATA}/log"
+
+
+class NotOnTheMedium(AssertionError):
+    """The log reported something as durable that the disk has not synced."""
+
+
+Place = tuple[int, int]
+"""Index and term of an entry."""
+
+
+class Durable:
+    """What a store must still contain after any crash.
+
+    Attributes:
+        hard_state: the last one that was synced.
+        terms: terms of the synced entries, by index; 0 if unknown, because only a snapshot contains the entry.
+        covered: the last entry of the newest snapshot.
+        votes: term -> the candidate that got the vote.
+        writing: the current write, which a crash keeps completely or not at all.
+        installing: a snapshot that may have its final name although the log does not know it yet.
+    """
+
+    def __init__(self, recovered: RecoveredLog) -> None:
+        self.hard_state = recovered.hard_state
+        self.terms = [0, *(entry.term for entry in recovered.entries)]
+        self.covered = 0
+        self.votes = (
+            {recovered.hard_state.term: recovered.hard_state.vote} if recovered.hard_state.vote else {}
+        )
+        self.writing: tuple[Place | None, HardState | None, Sequence[Entry]] | None = None
+        self.installing: Place | None = None
+
+    @property
+    def last_index(self) -> int:
+        """Index of the last synced entry."""
+        return len(self.terms) - 1
+
+    def has(self, index: int, term: int) -> bool:
+        """Return whether that entry is durable, in the log or, if it is committed, in a snapshot."""
+        if 0 < index <= self.covered:
+            return True
+        return 0 <= index < len(self.terms) and self.terms[index] == term
+
+    def snapshot_named(self, index: int) -> None:
+        """Record that a snapshot of the applied state is complete and synced, and has its final name."""
+        self.covered = max(self.covered, index)
+
+    def synced(self) -> None:
+        """Record that the current write is durable."""
+        assert self.writing is not None, "a write began before the last one was synced"
+        base, hard_state, entries = self.writing
+        self.writing = None
+        if base is not None:
+            self._replaced(base)
+        for entry in entries:
+            del self.terms[entry.index :]
+            self.terms.append(entry.term)
+        if hard_state is not None:
+            self.hard_state = hard_state
+            if hard_state.vote:
+                self.votes[hard_state.term] = hard_state.vote
+
+    def _replaced(self, base: Place) -> None:
+        index, term = base
+        self.terms = [*self.terms[:index], *[0] * (index - len(self.terms)), term]
+        self.covered = max(self.covered, index)
+        self.installing = None
+
+    def came_back(self, recovered: RecoveredLog, newest: int) -> str:
+        """Compare the recovered log with the expected one; return what is wrong, or an empty string.
+
+        A correct log contains everything that was synced, with or without the write that was in progress.
+
+        A received snapshot replaces the log in two steps: first the snapshot gets its final name, then the log is
+        replaced. If the crash happened between these steps, the restart has finished the replacement. That is correct.
+
+        Args:
+            newest: the last index of the newest snapshot; 0 for none.
+        """
+        before = self.covered
+        self.covered = max(before, newest)
+        if self._differs(recovered) and self.writing is not None:
+            kept = (self.hard_state, list(self.terms), dict(self.votes), self.installing)
+            self.synced()
+            if self._differs(recovered):
+                self.hard_state, self.terms, self.votes, self.installing = kept
+        if self._differs(recovered) and self.installing is not None and newest == self.installing[0]:
+            index, term = self.installing
+            old = self.hard_state
+            self.hard_state = HardState(
+                max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index)
+            )
+            self._replaced((index, term))
+        self.writing = self.installing = None
+        if newest < before:
+            return f"a snapshot up to {before} was complete, but {newest} was recovered"
+        return self._differs(recovered)
+
+    def _differs(self, recovered: RecoveredLog) -> str:
+        if recovered.hard_state != self.hard_state:
+            return f"{self.hard_state} was synced, but {recovered.hard_state} was recovered"
+        base = recovered.base_index
+        found = [entry.term for entry in recovered.entries]
+        if base > self.covered or self.terms[base + 1 :] != found or self.last_index != recovered.last_index:
+            return (
+                f"entries of the terms {self.terms} were synced (a snapshot covers {self.covered}), "
+                f"but {found} were recovered after {base}"
+            )
+        return ""
+
+
+class WatchedLog:
+    """A ``DurableLog`` that checks after every write whether the disk has really synced it (it wraps ``wal.Wal``)."""
+
+    def __init__(self, wal: Wal, disk: SimulatedDisk, durable: Durable) -> None:
+        self._wal = wal
+        self._disk = disk
+        self._durable = durable
+        self._held: HardState | None = None
+
+    @property
+    def needs_flush(self) -> bool:
+        return self._wal.needs_flush
+
+    @property
+    def bytes_written(self) -> int:
+        return self._wal.bytes_written
+
+    def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
+        hard_state = hard_state if hard_state is not None else self._held
+        if not entries and not sync:
+            self._held = hard_state
+            self._wal.append(hard_state, entries, sync=sync)
+            return
+        self._durable.writing = (None, hard_state, entries)
+        self._wal.append(hard_state, entries, sync=sync)
+        self._synced()
+
+    def flush(self) -> None:
+        if self._held is not None:
+            self._durable.writing = (None, self._held, ())
+            self._wal.flush()
+            self._synced()
+
+    def install(self, snapshot: Snapshot, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        base = (snapshot.index, snapshot.term)
+        self._durable.writing = (base, hard_state if hard_state is not None else self._held, entries)
+        self._wal.install(snapshot, hard_state, entries)
+        self._synced()
+
+    def acknowledge(self) -> None:
+        self._wal.acknowledge()
+
+    def compact(self, index: int) -> None:
+        self._wal.compact(index)
+
+    def preallocate(self) -> None:
+        self._wal.preallocate()
+
+    def preallocate_step(self) -> bool:
+        return self._wal.preallocate_step()
+
+    def close(self) -> None:
+        self.flush()
+        self._wal.close()
+
+    def _synced(self) -> None:
+        self._held = None
+        pending = self._disk.pending_sectors(LOG)
+        if pending:
+            raise NotOnTheMedium(f"a write was reported as durable, but {pending} of its sectors are not")
+        self._durable.synced()
+
+
+class SteppedStorage(StorageThread):
+    """Batches writes like the real thread, and completes each after a simulated time.
+
+    Args:
+        log: the log.
+        on_done: as for the real thread.
+        on_failure: as for the real thread.
+        process: the node's process; the storage pauses and dies with it.
+        latency_s: returns the duration of the next write in simulated seconds.
+        on_full: as for the real thread.
+    """
+
+    def __init__(
+        self,
+        log: DurableLog,
+        on_done: Callable[[int], None],
+        on_failure: Callable[[BaseException], None],
+        *,
+        process: Process,
+        latency_s: Callable[[], float],
+        on_full: Callable[[bool], None] = lambda _: None,
+    ) -> None:
+        super().__init__(log, on_done, on_failure, on_full=on_full, clock=process.loop.time)
+        self._process = process
+        self._latency_s = latency_s
+        self._under_way: Callable[[], object] | None = None
+        self._idle_number = 0
+        self._failed = False
+
+    def start(self) -> None:
+        self._rest()
+
+    def submit(
+        self,
+        number: int,
+        hard_state: HardState | None,
+        entries: Sequence[Entry],
+        must_sync: bool,
+        install: SnapshotWriter | None = None,
+        acknowledges: bool = False,
+    ) -> None:
+        if self._process.fenced or self._failed:
+            return
+        super().submit(number, hard_state, entries, must_sync, install, acknowledges)
+        if self._under_way is None:
+            self._begin()
+
+    def compact(self, index: int) -> None:
+        if self._process.fenced or self._failed:
+            return
+        super().compact(index)
+        if self._under_way is None:
+            self._begin()
+
+    def close(self, timeout_s: float | None = None) -> bool:
+        """Write everything that was submitted, and close the log."""
+        if self._failed or self._process.fenced:
+            return True
+        written = self._under_way is None or self._try(self._under_way)
+        while written and self.has_queued and not self._failed:
+            written = self._try(self._next_write())
+        # Writes that wait for free space may be lost, because they were never acknowledged.
+        with suppress(StorageFull):
+            self._try(self._log.close)
+        self._failed = True
+        return True
+
+    @property
+    def writes(self) -> bool:
+        """Return whether a write is in progress."""
+        return self._under_way is not None
+
+    def crash(self, disk: SimulatedDisk, random: Random) -> None:
+        """Crash the thread in the middle of its current write."""
+        disk.crash_at = disk.step_count + random.choice((0, 1, 1, 2, 3, 4, 6, 8))
+        work = self._under_way or self._log.preallocate_step
+        # The crash is intended, and a storage error has no effect any more because the process is dead.
+        with suppress(SimulatedCrash, StorageError):
+            work()
+        self._failed = True
+
+    def _begin(self) -> None:
+        self._idle_number += 1
+        try:
+            write = self._next_write()
+        except StorageError as error:
+            self._fail(error)
+            return
+        self._under_way = write
+        self._process.call_later(self._latency_s(), self._finish, write)
+
+    def _next_write(self) -> Callable[[], object]:
+        group = self._next_group()
+        assert group is not None, "nothing closes the queue"
+        return lambda: self._write_or_requeue(group)
+
+    def _try_again(self) -> object:
+        """Repeat the write that failed because the disk was full. It is the first in the queue."""
+        return self._next_write()()
+
+    def _finish(self, write: Callable[[], object]) -> None:
+        if self._under_way is not write:
+            return
+        may_go_on = self._try(write)
+        self._under_way = None
+        if self._failed:
+            return
+        if not may_go_on:
+            self._under_way = again = self._try_again
+            self._process.call_later(FULL_RETRY_S, self._finish, again)
+        elif self.has_queued:
+            self._begin()
+        else:
+            self._rest()
+
+    def _try(self, work: Callable[[], object]) -> object:
+        """Call the function and return its result. Raise ``StorageFull``.
+
+        After any other storage error, call ``on_failure`` and do no more work.
+        """
+        if self._failed:
+            return None
+        try:
+            return work()
+        except StorageFull:
+            raise
+        except (StorageError, ValueError, NotOnTheMedium) as error:
+            self._fail(error)
+            return None
+
+    def _fail(self, error: BaseException) -> None:
+        self._failed = True
+        self._on_failure(error)
+
+    # Work of the thread between two writes.
+
+    def _rest(self) -> None:
+        self._idle_number += 1
+        if self._disk_full:
+            self._process.call_later(FULL_RETRY_S, self._look, self._idle_number)
+            return
+        self._process.call_later(_PREPARE_S, self._prepare, self._idle_number)
+        if self._log.needs_flush:
+            self._process.call_later(IDLE_FLUSH_S, self._flush_held, self._idle_number)
+
+    def _prepare(self, idle_number: int) -> None:
+        if idle_number != self._idle_number or self._failed or self._under_way is not None:
+            return
+        try:
+            more = self._log.preallocate_step()
+        except StorageFull:
+            self._set_full(True)
+            self._rest()
+            return
+        except StorageError as error:
+            self._fail(error)
+            return
+        if more:
+            self._process.call_later(_PREPARE_S, self._prepare, idle_number)
+
+    def _look(self, idle_number: int) -> None:
+        if idle_number == self._idle_number and self._under_way is None and not self._failed:
+            self._try(self._probe_space)
+            self._rest()
+
+    def _flush_held(self, idle_number: int) -> None:
+        if idle_number == self._idle_number and self._under_way is None:
+            self._try(self._flush)

@@ -1,0 +1,98 @@
+"""Costs that must not grow with the number of tasks, counted on a simulated cluster without faults."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftd.base.config import NodeConfig
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.model import ArraySpec, TaskSpec, TaskState
+from tests.verification.sim.loop import Process, sleep
+from tests.verification.sim.plan import Plan
+from tests.verification.sim.world import SimulatedWorld
+
+
+class CalmWorld(SimulatedWorld):
+    """Three nodes that run one job of many ``noop`` tasks, which do nothing.
+
+    Attributes:
+        entry_count: the number of log entries from the submission to the end of the last task.
+    """
+
+    task_count = 2_000
+    entry_count = 0
+
+    async def _phases(self) -> None:
+        for machine in self.machines:
+            machine.start()
+        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
+        leader = self._settled_leader()
+        assert leader is not None
+        await sleep(5)  # by then, all executors are attached
+        first_index = leader.raw.state.log.last_index
+        spec, array = TaskSpec("noop"), ArraySpec(0, self.task_count - 1)
+        submit = Submit("burst", request_digest(spec, array), 0, spec, array)
+        await leader.process.spawn(leader.node.propose([submit], timeout=10))
+        await self._drains()
+        assert leader.state.indexes.count(TaskState.SUCCEEDED) == self.task_count
+        self.entry_count = leader.raw.state.log.last_index - first_index
+
+
+class IdleWorld(SimulatedWorld):
+    """Three nodes without tasks, with the heartbeat interval and the election timeout of a real node.
+
+    Attributes:
+        wakes_per_s: how often each node wakes up in a second; the leader comes first.
+    """
+
+    wakes_per_s: tuple[float, ...] = ()
+
+    async def _phases(self) -> None:
+        for machine in self.machines:
+            machine.start()
+        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
+        await sleep(5)
+        wakes: set[tuple[str, float]] = set()
+        check = self.loop.after_event
+
+        def count(process: Process | None) -> None:
+            check(process)
+            if process is not None:
+                wakes.add((process.name, self.loop.time()))
+
+        self.loop.after_event = count
+        await sleep(100)
+        self.loop.after_event = check
+        leader = self._settled_leader()
+        assert leader is not None
+        names = sorted({name for name, _ in wakes}, key=lambda name: (name != leader.process.name, name))
+        self.wakes_per_s = tuple(sum(name == one for one, _ in wakes) / 100 for name in names)
+
+
+def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
+    config = NodeConfig(Path("unused"))
+    plan = Plan(
+        seed=1,
+        faults=(),
+        fault_s=0,
+        clients=0,
+        heartbeat_ticks=config.heartbeat_ticks,
+        election_ticks=config.election_ticks,
+        comparison_s=config.comparison_s,
+    )
+    world = IdleWorld(plan)
+    world.run().check()
+    heartbeats = 1000 / (config.heartbeat_ticks * plan.tick_ms)
+    leader, *followers = world.wakes_per_s
+    # A leader sends heartbeats and gets an answer from each follower. The rest is for the leases of the executors,
+    # which are renewed every two seconds, and for periodic checks, which share their wake-ups.
+    assert leader < 3 * heartbeats + 4.5
+    assert len(followers) == 2
+    assert max(followers) < heartbeats + 2
+
+
+def test_the_ends_and_placements_of_many_short_tasks_share_log_entries() -> None:
+    world = CalmWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
+    world.run().check()
+    assert 0 < world.entry_count < 0.05 * world.task_count

@@ -1,0 +1,138 @@
+"""Large tasks, children and several owners on a simulated cluster whose queue is never empty."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import cast
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state.commands import Cancel, Command, SetLabels, Submit
+from raftd.scheduler.state.model import ArraySpec, Needs, Task, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Accepted, Reply
+from tests.support import EFFORT
+from tests.verification.sim.loop import sleep
+from tests.verification.sim.machine import SimulatedNode
+from tests.verification.sim.plan import Plan
+from tests.verification.sim.world import SimulatedWorld
+
+pytestmark = pytest.mark.nightly
+
+SEEDS = range(min(EFFORT, 5))
+SMALL = (None, Needs(2048), Needs(0, 500), Needs(limits=(("a", 2),)), Needs(limits=(("b", 1),)))
+LARGE = (
+    (4, None),
+    (1, Needs(8192)),
+    (1, Needs(0, 2000)),
+    (3, Needs(6144, 2000)),
+    (1, Needs(0, 0, (("a", 2), ("b", 1)))),
+)
+
+
+def sleeps(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> TaskSpec:
+    return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
+
+
+class SharedWorld(SimulatedWorld, ABC):
+    """Three nodes with four slots, 8G and two GPUs each. A subclass says what happens on them."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=4))
+        self._request_count = 0
+
+    async def _phases(self) -> None:
+        for machine in self.machines:
+            machine.start()
+        await self.leader()
+        await sleep(2)  # by then, all executors are attached
+        await self.play()
+
+    @abstractmethod
+    async def play(self) -> None:
+        """Submit tasks, and check what happens to them."""
+
+    async def leader(self) -> SimulatedNode:
+        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
+        return cast(SimulatedNode, self._settled_leader())
+
+    async def do(self, command: Command) -> Reply:
+        leader = await self.leader()
+        return (await leader.process.spawn(leader.node.propose([command], timeout=10)))[0]
+
+    async def submit(self, spec: TaskSpec, count: int = 1) -> int:
+        """Submit tasks, and return the id of the first."""
+        self._request_count += 1
+        array = ArraySpec(1, count)
+        reply = await self.do(Submit(f"r{self._request_count}", request_digest(spec, array), 0, spec, array))
+        assert isinstance(reply, Accepted), reply
+        return reply.first_task_id
+
+    def task(self, task_id: int) -> Task:
+        return max(self.hosts, key=lambda host: host.state.applied_index).state.tasks[task_id]
+
+    async def reaches(self, task_id: int, state: TaskState, within_s: float) -> None:
+        what = f"t{task_id} to be {state.name}"
+        await self._until(lambda: self.task(task_id).state is state, within_s, "NoneStarves", what)
+
+
+class LargeTasks(SharedWorld):
+    async def play(self) -> None:
+        for number, needs in enumerate(SMALL):
+            await self.submit(sleeps(170 + 60 * number, f"owner {number}", needs), 600)
+        await sleep(1)
+        large = [await self.submit(sleeps(100, "anna", needs, slots)) for slots, needs in LARGE]
+        old = await self.leader()
+        self.by_name(old.name).kill(power=False)
+        self.by_name(old.name).start()
+        for task_id in large:
+            await self.reaches(task_id, TaskState.SUCCEEDED, 15)
+        queue = (await self.leader()).state.indexes.queue
+        assert len(queue) == len(SMALL), "small tasks of each sort still wait"
+
+
+class Children(SharedWorld):
+    async def play(self) -> None:
+        parents = [await self.submit(sleeps(600_000, "anna", Needs(5120, 1000))) for _ in self.machines]
+        await self.reaches(parents[-1], TaskState.RUNNING, 5)
+        large = await self.submit(sleeps(100, "ben", Needs(8192, 2000)))
+        await self.submit(sleeps(300, "ben"), 300)
+        await sleep(1)
+        # The planner keeps the node of this parent for the large task, and only that node could run the child.
+        attempt = next(one for one in [self.task(one).attempts[-1] for one in parents] if one.node == "n1")
+        await self.do(SetLabels("n1", (("home", ""),)))
+        host = self.by_name("n1").host
+        assert host is not None
+        child = await self.submit(replace(sleeps(100, "anna", Needs(2048, 1000)), require=(("home", ""),)))
+        await sleep(2)
+        assert not self.task(child).attempts
+
+        async def wait() -> None:
+            with host.pool.core.declare_waiting(attempt.token):
+                await sleep(60)
+
+        host.process.start(wait)
+        await self.reaches(child, TaskState.SUCCEEDED, 5)
+        await self.do(Cancel(parents[0]))
+        await self.reaches(large, TaskState.SUCCEEDED, 10)
+
+
+class LateOwner(SharedWorld):
+    async def play(self) -> None:
+        await self.submit(sleeps(20, "anna"), 2_000)
+        await sleep(1)
+        await self.submit(sleeps(20, "ben"), 1_200)
+        await sleep(0.5)
+        jobs = (await self.leader()).state.jobs
+        before = [job.succeeded for job in jobs.values()]
+        await sleep(2)
+        anna, ben = [job.succeeded - earlier for job, earlier in zip(jobs.values(), before, strict=True)]
+        assert anna + ben > 0.8 * 12 * 2 / 0.020, "no slot is idle"
+        assert 0.4 < ben / (anna + ben) < 0.6
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("world", [LargeTasks, Children, LateOwner])
+def test_no_task_and_no_owner_starves(world: type[SharedWorld], seed: int) -> None:
+    world(seed).run().check()

@@ -1,0 +1,31 @@
+"""Power failures while a member writes a record of several sectors, on a simulated cluster."""
+
+from functools import partial
+
+import pytest
+
+from raftd.scheduler.state.model import TaskSpec, TaskState
+from tests.verification.sim.loop import sleep
+from tests.verification.sim.test_fair_share import SEEDS, SharedWorld
+
+LARGE = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
+
+
+class TornWrites(SharedWorld):
+    async def play(self) -> None:
+        for _ in range(200):
+            leader = await self.leader()
+            follower = next(one for one in self.machines if one.name != leader.name)
+            follower.on_next_write = partial(follower.kill, power=True)
+            await self.reaches(await self.submit(LARGE), TaskState.SUCCEEDED, 30)
+            follower.start()
+            await sleep(2)  # it catches up, so its next write is the next submission
+            if self.trace.counters["torn tail"] >= 2:
+                return
+        pytest.fail("too few records were torn")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_recovers_from_a_torn_record(seed: int) -> None:
+    TornWrites(seed).run().check()

@@ -1,0 +1,471 @@
+"""Every field of every record reaches all places that need it.
+
+A record of the replicated state is written to the log, restored from a snapshot, packed when its task has ended, sent
+to clients and printed as JSON. If one of these steps omits a field, its value is lost without any error. So each field
+is listed below with its steps. For each step, the test uses two records that differ only in this field, and expects two
+different results. If a step can be reversed, for example by decoding, this must return a record equal to the original.
+
+The test fails for a new field until it is listed and every step contains it.
+"""
+
+import json
+import types
+import typing
+from collections.abc import Callable, Iterator
+from enum import Enum
+from typing import Any, get_args, get_origin
+
+import pytest
+from msgspec import Struct
+from msgspec.structs import fields, replace
+
+from raftctl.client import models, wire
+from raftctl.views import data
+from raftd.base.formats import FORMAT
+from raftd.base.measured import Measured, Usage
+from raftd.codec.api import decode_submission, encode_job, encode_task
+from raftd.codec.entries import (
+    decode_batch,
+    decode_conf_change,
+    decode_genesis,
+    encode_batch,
+    encode_conf_change,
+    encode_genesis,
+)
+from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.rules.request_ids import request_digest
+from raftd.scheduler.state import commands, members, model
+from raftd.scheduler.state.model import (
+    Attempt,
+    AttemptOutcome,
+    Dependency,
+    Job,
+    StopReason,
+    Task,
+    TaskSpec,
+    TaskState,
+)
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.tables import pack, unpack
+from raftd.scheduler.state.wall_clock import Dates
+from tests.raftd.scheduler.invariants import state_hash
+from tests.raftd.scheduler.world import SchedulerWorld
+
+# The places that the value of a field must reach: `log` (a command in an entry), `snapshot`, `hash` (the state hash
+# that tests and the simulator compare), `packed` (the short form of an ended task), `digest` (the hash that shows
+# whether two requests are equal), `api` (the message that clients get), `sdk` (the value that Python programs get),
+# `json` (what -o json prints).
+SEEN = "api sdk json"
+STORED = "snapshot hash"
+
+ROUTES: dict[type[Struct], dict[str, str]] = {
+    TaskSpec: {
+        "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
+        "outputs inputs": (f"log digest {STORED} packed {SEEN}"),
+        "backoff needs grace_ms cron zone stdout stderr": f"log digest {STORED} packed {SEEN}",
+        "payload delay_ms complete_output": f"log digest {STORED} packed",
+        "schedule_id scheduled_date_ms paused": f"log {STORED} packed {SEEN}",
+        "surroundings_digest": f"log {STORED} packed api sdk",
+        "program payload_ref received": f"log {STORED} packed",
+    },
+    Task: {
+        "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
+        "changed_index output_files values": f"{STORED} packed {SEEN}",
+        "spec schedule": f"{STORED} packed {SEEN}",
+        "not_before_ms after": f"{STORED} {SEEN}",
+        "returns revivable counts_in keeps_files": f"{STORED} packed",
+        "replaced_by": f"{STORED} packed {SEEN}",
+        "stored": STORED,
+    },
+    Attempt: {
+        "number node slot token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping extra_slots "
+        "measured": f"{STORED} packed {SEEN}",
+        "incarnation gpus": f"{STORED} packed {SEEN}",
+        "seal": f"{STORED} packed",
+    },
+    Measured: {
+        "exit_status usage silent files_deleted": f"{STORED} packed {SEEN}",
+        "killed_after_grace missing_module": f"{STORED} packed",
+    },
+    Dependency: {"target job condition": f"log digest {STORED} {SEEN}"},
+    Job: {
+        "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
+        "submitted_at_ms finished_at_ms usage": f"{STORED} {SEEN}",
+        "changed_index owner paused": f"{STORED} {SEEN}",
+        "forgotten uncreated returned retrying repaired reused size_bytes": STORED,
+        "last_retry_id more_cancelled failed_again retry_of priority": STORED,
+    },
+    model.LargeArray: {"job_id request_id spec array after values_bytes released_at_ms": STORED},
+    model.Node: {
+        "name store_id incarnation role labels kinds address health eligibility executing changed_index "
+        "operator_labels drain_deadline_ms reserved out_of_memory_at_ms waiting added_slots ended_at_ms "
+        "invitation dismissal temporary ends_at_ms stopped forget_at_ms down_at_ms": STORED,
+    },
+    model.Settings: {
+        "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
+        "tasks_kept_ms max_attempts_kept crash_limit lease_ms ageing_ms placement max_dependencies max_graph "
+        "reserve_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
+        "cordon_new_nodes": STORED,
+    },
+    model.RequestRecord: {
+        "request_id digest first_task_id count job_id expires_at_ms has_age revived_count": STORED,
+        "number": "",
+    },
+    model.BlobRecord: {"ref holders used_at_ms is_payload last_removed": STORED},
+    model.BlobName: {"name digest removed": STORED},
+    model.Invitation: {"name role token_digest ends_ms withdrawn": STORED},
+    model.Keys: {"trusted new removed_count": STORED},
+    members.MemberRecord: {"name store_id address standing promote replaces by departing": STORED},
+    members.Genesis: {"cluster_id epoch members": f"log {STORED}"},
+    members.Member: {"name store_id address voter": f"log {STORED}"},
+}
+
+# Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
+# created, and those that refer to other records.
+MOVED: dict[type[Struct], str] = {
+    Task: "id job_id state not_before_ms attempts failures crashes returns result reason finished_at_ms changed_index "
+    "after output_files stored schedule revivable replaced_by keeps_files",
+    Attempt: "number node slot incarnation token occupied_at_ms started_at_ms ended_at_ms outcome reason stopping "
+    "extra_slots seal gpus measured",
+    Job: "id first_task_id total pending running succeeded failed cancelled forgotten stopping finished_at_ms "
+    "changed_index uncreated returned usage retrying repaired reused last_retry_id more_cancelled failed_again",
+    model.Node: "name store_id incarnation role health eligibility executing changed_index reserved "
+    "waiting added_slots ended_at_ms invitation dismissal stopped forget_at_ms down_at_ms",
+}
+
+# Small values that are tested only as parts of the records in `ROUTES`.
+PARTS = {
+    model.FencingToken,
+    model.BlobRef,
+    model.ReceivedFile,
+    model.ReusedTask,
+    model.ArraySpec,
+    model.Backoff,
+    model.Needs,
+    Usage,
+    model.Parameter,
+    model.Schedule,
+    model.Value,
+}
+
+
+def field_names(record: type[Struct]) -> list[str]:
+    return [field.name for field in fields(record)]
+
+
+def routes() -> Iterator[tuple[type[Struct], str, str]]:
+    for record, groups in ROUTES.items():
+        for names, steps in groups.items():
+            yield from ((record, name, step) for name in names.split() for step in steps.split())
+
+
+def records_of(module: types.ModuleType) -> list[type[Struct]]:
+    return [
+        found
+        for found in vars(module).values()
+        if isinstance(found, type)
+        and found.__module__.startswith(module.__name__)
+        and issubclass(found, model.Record)
+    ]
+
+
+def test_every_field_of_every_record_has_a_route() -> None:
+    records: set[Any] = {*records_of(model), *records_of(members), Measured}
+    records -= {*PARTS, model.Record, model.SparseRecord}
+    assert records == set(ROUTES)
+    for record in records:
+        listed = " ".join(ROUTES[record]).split()
+        assert sorted(listed) == sorted(field_names(record)), f"{record.__name__}: list each field once"
+
+
+@pytest.mark.parametrize(
+    ("record", "name", "step"), [*routes()], ids=lambda part: getattr(part, "__name__", part)
+)
+def test_a_field_is_kept_by_each_step(record: type[Struct], name: str, step: str) -> None:
+    plain = PLAIN[record]
+    changed = with_other(plain, name)
+    send = STEPS[step]
+    assert send(whole(plain)) != send(whole(changed)), f"{step} omits {record.__name__}.{name}"
+
+
+def kept_fields() -> Iterator[tuple[type[Struct], str]]:
+    for record, moved in MOVED.items():
+        yield from ((record, name) for name in field_names(record) if name not in moved.split())
+
+
+@pytest.mark.parametrize(
+    ("record", "name"), [*kept_fields()], ids=lambda part: getattr(part, "__name__", part)
+)
+def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: str) -> None:
+    """When a task changes its state, only the fields in ``MOVED`` may change in the task, its job and its node."""
+    world = SchedulerWorld(["n1"])
+    first = world.submit()
+    task_id = world.submit_after(Dependency(first), count=1).first_task_id
+
+    def records() -> dict[type, Any]:
+        task, job, node = world.task(task_id), world.state.jobs[1], world.state.nodes["n1"]
+        return {Task: task, Job: job, model.Node: node, Attempt: task.attempts[-1] if task.attempts else None}
+
+    def change() -> object:
+        changed = with_other(records()[record], name)
+        task = world.task(task_id)
+        match changed:
+            case Task():
+                world.state.replace_task(task, changed)
+            case Attempt():
+                world.state.replace_task(task, replace(task, attempts=(changed,)))
+            case Job():
+                world.state.put_job(changed)
+            case model.Node():
+                world.state.put_node(changed)
+        return getattr(changed, name)
+
+    value = None if record is Attempt else change()
+    world.run(first)  # the dependency of the task has ended, so the task is pending
+    second = world.submit()
+    world.occupy(second)
+    world.reserve(task_id)
+    value = change() if record is Attempt else value
+    world.end(second)  # this frees the slot, and the task that is reserved for the slot starts
+    world.stop(task_id, StopReason.DRAINED)
+    world.end(task_id, AttemptOutcome.CANCELLED)  # this returns the task to the queue
+    world.cancel(task_id)
+    assert records()[Task].state is TaskState.CANCELLED
+    assert getattr(records()[record], name) == value, f"a change of state loses {record.__name__}.{name}"
+
+
+def test_every_number_of_the_state_is_in_snapshots() -> None:
+    for name in State.__slots__:
+        state = State()
+        before = b"".join(encode_snapshot(state.freeze()))
+        if isinstance(getattr(state, name), int):
+            value = FORMAT if name == "format" else 7
+            setattr(state, name, value)
+            slices = b"".join(encode_snapshot(state.freeze()))
+            assert slices != before, f"a snapshot loses {name}"
+            assert getattr(decode_snapshot([slices]), name) == value
+
+
+def test_every_command_is_decoded_unchanged() -> None:
+    for command in get_args(commands.Command):
+        value = filled(command, only_required=True)
+        for name in field_names(command):
+            hint = typing.get_type_hints(command)[name]
+            changed = replace(value, **{name: other_value(hint, getattr(value, name))})
+            batch = commands.Batch(commands.Header(5, 6, date_ms=7), (changed,))
+            assert decode_batch(encode_batch(batch)) == batch, f"{command.__name__}.{name}"
+
+
+def test_a_membership_change_is_decoded_unchanged() -> None:
+    change = filled(commands.MembershipChange)
+    assert decode_conf_change(encode_conf_change((change,))) == (change,)
+
+
+def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command() -> None:
+    """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
+    apart = {"cwd", "env", "inherit_env", "literal_braces"}
+    plain = models.Submission("noop", request_id="r")
+    hints = typing.get_type_hints(models.Submission)
+    given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
+    given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
+    for name in {field.name for field in fields(models.Submission)} - apart:
+        other = given.get(name)
+        changed = replace(plain, **{name: other or other_value(hints[name], getattr(plain, name))})
+        assert submitted(plain) != submitted(changed), f"a submission omits {name}"
+
+
+# --- the steps -------------------------------------------------------------------------------------------------------
+
+
+def submitted(submission: models.Submission) -> commands.Submit:
+    return decode_submission(wire.submission_to_wire(submission), created_ms=0)
+
+
+def state_with(record: Any) -> State:
+    state = State()
+    match record:
+        case Task():
+            state.tasks.put(record.id, record)
+        case Job():
+            state.jobs.put(record.id, record)
+        case model.Node():
+            state.nodes[record.name] = record
+        case model.Settings():
+            state.settings = record
+        case model.RequestRecord():
+            state.requests.add(record)
+        case model.BlobRecord():
+            state.put_blob(record)
+        case model.BlobName():
+            state.put_blob_name(record)
+        case model.LargeArray():
+            state.put_job(replace(JOB, id=record.job_id))
+            state.add_large_array(record)
+        case model.Invitation():
+            state.invitations = (record,)
+        case model.Keys():
+            state.keys = record
+        case members.MemberRecord():
+            state.members = (record,)
+        case members.Genesis():
+            state.genesis = record
+        case _:
+            raise TypeError(f"no table holds {record!r}")
+    return state
+
+
+def through_log(record: Any) -> object:
+    if isinstance(record, members.Genesis):
+        assert decode_genesis(encode_genesis(record)) == record
+        return encode_genesis(record)
+    submit = commands.Submit("r", b"", 0, record.spec, None, record.after)
+    batch = commands.Batch(commands.Header(1, 1), (submit,))
+    assert decode_batch(encode_batch(batch)) == batch
+    return encode_batch(batch)
+
+
+def through_snapshot(record: Any) -> object:
+    frozen = state_with(record).freeze()
+    slices = b"".join(encode_snapshot(frozen))
+    assert decode_snapshot([slices]).freeze() == frozen
+    return slices
+
+
+def through_packing(task: Task) -> object:
+    ended = replace(
+        task, state=TaskState.SUCCEEDED if task.state is TaskState.PENDING else TaskState.FAILED, after=()
+    )
+    assert unpack(pack(ended)) == ended
+    return pack(ended)
+
+
+def through_api(record: Any) -> Any:
+    return (
+        encode_job(record, Dates(), TaskSpec("noop"))
+        if isinstance(record, Job)
+        else encode_task(record, Dates())
+    )
+
+
+def through_sdk(record: Any) -> Any:
+    message = through_api(record)
+    return wire.job(message, pb.ReadInfo()) if isinstance(record, Job) else wire.task(message)
+
+
+def through_json(record: Any) -> str:
+    value = through_sdk(record)
+    return json.dumps(data.dump_job(value) if isinstance(record, Job) else data.dump_task(value))
+
+
+STEPS: dict[str, Callable[[Any], object]] = {
+    "log": through_log,
+    "digest": lambda task: request_digest(task.spec, None, task.after),
+    "snapshot": through_snapshot,
+    "hash": lambda record: state_hash(state_with(record)),
+    "packed": through_packing,
+    "api": through_api,
+    "sdk": through_sdk,
+    "json": through_json,
+}
+
+
+# --- values ----------------------------------------------------------------------------------------------------------
+
+
+def other_value(hint: Any, current: object = None) -> Any:
+    """Return a value of this type. It differs from the current value, and from values that are often a default."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin in (types.UnionType, typing.Union):
+        return next(other_value(one, current) for one in arguments if one is not type(None))
+    if origin is tuple:
+        several = arguments[1:] == (...,)
+        made = tuple(other_value(one) for one in (arguments[:1] if several else arguments))
+        return made if made != current else made + made
+    if isinstance(hint, type):
+        if issubclass(hint, Enum):
+            return next(member for member in [*[*hint][1:], *hint] if member is not current)
+        if issubclass(hint, Struct):
+            return filled(hint)
+        if hint is bool:
+            return not current
+        if hint is int:
+            return 7 if current != 7 else 8
+        if hint is str:
+            return "ab" * 32 if isinstance(current, str) and len(current) == 64 else f"{current}-other"
+        if hint is bytes:
+            return b"other"
+    if origin is not None and issubclass(origin, typing.cast(type, typing.Mapping)):
+        return {"name": "value"}
+    raise TypeError(f"this test knows no value of type {hint!r}")
+
+
+def with_other(record: Any, name: str) -> Any:
+    """Return the record with another value in this field."""
+    hint = typing.get_type_hints(type(record))[name]
+    other = OTHERS.get((type(record), name)) or other_value(hint, getattr(record, name))
+    return replace(record, **{name: other})
+
+
+def filled(record: type[Struct], *, only_required: bool = False) -> Any:
+    """Return a record in which no field has its default value."""
+    hints = typing.get_type_hints(record)
+    wanted = [field.name for field in fields(record) if not only_required or field.required]
+    values = {name: other_value(hints[name]) for name in wanted}
+    if "digest" in values and record in PARTS:
+        values["digest"] = "cd" * 32
+    return record(**values)
+
+
+ATTEMPT = Attempt(1, "n1", 0, 1, model.FencingToken(1, 1), 1)
+JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
+TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, "", 0, 1)
+MEMBER = members.Member("n1", 1, "a:1")
+GENESIS = members.Genesis(1, 1, (MEMBER,))
+
+PLAIN: dict[type, Any] = {
+    TaskSpec: TASK.spec,
+    Task: TASK,
+    Attempt: ATTEMPT,
+    Measured: Measured(),
+    Dependency: Dependency(1),
+    Job: JOB,
+    model.Node: replace(filled(model.Node), executing=(None, None), reserved=()),
+    model.Settings: model.Settings(),
+    model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
+    model.BlobRecord: model.BlobRecord(model.BlobRef("ab" * 32, 1), ("n1",)),
+    model.BlobName: model.BlobName("scene", "cd" * 32),
+    model.LargeArray: model.LargeArray(1, "r", TASK.spec, model.ArraySpec(0, 9), (), 0),
+    model.Invitation: model.Invitation("anna", "operator", b"digest"),
+    model.Keys: model.Keys(),
+    members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.Standing.VOTER),
+    members.Genesis: GENESIS,
+    members.Member: MEMBER,
+}
+
+# The values that `with_other` sets in these fields. An arbitrary value would contradict the other fields of the record.
+OTHERS: dict[tuple[type, str], Any] = {
+    (Task, "state"): TaskState.SUCCEEDED,
+    (Task, "stored"): ("ef" * 32,),
+    (Task, "spec"): TaskSpec("noop", name="other"),
+    (TaskSpec, "files"): (("scene.xml", "cd" * 32),),
+    (model.Node, "executing"): (None, None, None),
+    (model.Node, "reserved"): ((), (7,)),
+}
+
+
+def whole(value: Any) -> Any:
+    """Return the record that contains this value. For example, return a task for an attempt."""
+    match value:
+        case TaskSpec():
+            return replace(TASK, spec=value)
+        case Attempt():
+            return replace(TASK, attempts=(value,))
+        case Measured():
+            return whole(replace(ATTEMPT, measured=value))
+        case Dependency():
+            return replace(TASK, after=(value,))
+        case members.Member():
+            return replace(GENESIS, members=(value,))
+        case _:
+            return value

@@ -1,0 +1,394 @@
+"""Clients of a workload run: they submit, repeat requests, cancel and read, and record every answer.
+
+Their choices are random, drawn from the plan's seed. A client also repeats requests of other clients, cancels and reads
+their tasks, and submits tasks that depend on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+from grpc import aio
+from msgspec.structs import replace
+
+from raftctl import AsyncClient, RaftExecutor
+from raftctl.client import models as m
+from raftctl.client import wire
+from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
+from raftctl.client.routing.rpc_errors import error_of
+from raftctl.discovery.endpoints import Endpoints
+from raftd.pb.scheduler_pb2 import GetRequest
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.security.tls import TlsConfig, open_channel
+from tests.verification.workload.history import (
+    CANCEL,
+    MAP,
+    READ,
+    RECORD,
+    RESULT,
+    SUBMIT,
+    WATCH,
+    History,
+    TaskView,
+)
+
+CALL_S = 4.0
+"""How long a client waits for an answer before it retries or sends another request."""
+RESULT_S = 60.0
+MAP_COUNT = 3_000
+MAP_PAUSE_S = 1.0
+DIRECTLY = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
+BACKLOG_COUNT = 30
+"""Clients submit nothing new while this many tasks are unfinished.
+
+Otherwise, most tasks would stay in the queue until the end of the run, and would not test anything.
+"""
+
+DURATIONS_MS = ((60, (0, 0)), (25, (50, 300)), (10, (1_000, 2_500)), (5, (7_000, 9_000)))
+"""Weights and ranges of task durations; some tasks outlive a lease."""
+AFTER_CHANCE = 0.3
+"""Share of requests with dependencies."""
+SIZES = ((16, 0), (2, 6_000), (2, 60_000), (1, 250_000))
+"""Weights and sizes of inputs and results; those of more than 4096 bytes are not in the log."""
+
+
+@dataclass(slots=True)
+class Request:
+    """A request that a client has sent, perhaps more than once.
+
+    Attributes:
+        task_ids, job_id: from the acknowledgement; empty before it.
+    """
+
+    submission: m.Submission
+    task_ids: tuple[str, ...] = ()
+    job_id: str = ""
+
+    @property
+    def request_id(self) -> str:
+        return self.submission.request_id
+
+    @property
+    def count(self) -> int:
+        """Return how many tasks the request creates."""
+        array = self.submission.array
+        return 1 if array is None else array.size
+
+    def asked(self) -> dict[str, Any]:
+        """Return the facts about the request that the audit needs."""
+        one = self.submission
+        _, duration_ms, failing, dying, result_bytes = one.args
+        after = [[other.id, str(other.condition)] for other in one.after]
+        return {
+            "count": self.count,
+            "content": f"{one.kind} {' '.join(one.args[1:])} x{self.count} after {after}",
+            "after": after,
+            "duration_ms": int(duration_ms),
+            "failing": int(failing),
+            "dying": int(dying),
+            "result_bytes": int(result_bytes),
+            "retries": one.retries,
+            "run_timeout_ms": one.run_timeout_ms,
+            "max_failures": one.array.max_failures if one.array is not None else 0,
+        }
+
+
+@dataclass(slots=True)
+class Shared:
+    """State that all clients of a run share."""
+
+    seed: int
+    endpoints: Endpoints
+    ledger: str
+    history: History
+    pause_s: float
+    stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    requests: list[Request] = field(default_factory=list)
+    ended: set[str] = field(default_factory=set)
+
+    def acknowledged(self) -> list[Request]:
+        """Return the acknowledged requests."""
+        return [one for one in self.requests if one.task_ids]
+
+    def backlog(self) -> int:
+        """Return the number of unfinished tasks, according to the changes that `watch` has received."""
+        return sum(len(one.task_ids) for one in self.requests) - len(self.ended)
+
+
+class Client:
+    """A client that sends random requests. It ends after `Shared.stopping` is set and its last request is answered."""
+
+    def __init__(self, shared: Shared, number: int) -> None:
+        self._shared = shared
+        self._name = f"c{number}"
+        self._random = Random(f"{shared.seed}/{self._name}")
+        self._made = 0
+        self._channels: dict[str, aio.Channel] = {}
+
+    async def run(self) -> None:
+        """Send one request after the other, with random pauses, until `Shared.stopping` is set."""
+        random, stopping = self._random, self._shared.stopping
+        try:
+            async with AsyncClient(self._shared.endpoints, timeout_s=CALL_S) as client:
+                while not stopping.is_set():
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(random.expovariate(1 / self._shared.pause_s)):
+                            await stopping.wait()
+                    await self._ask(client, random.randrange(100))
+        finally:
+            await asyncio.gather(*(channel.close() for channel in self._channels.values()))
+
+    async def _ask(self, client: AsyncClient, chance: int) -> None:
+        known = self._shared.acknowledged()
+        # Mostly choose recent requests, because their tasks are still changing.
+        recent = known[-20:] if self._random.random() < 0.8 else known
+        if recent and chance < 40 and self._shared.backlog() >= BACKLOG_COUNT:
+            chance = 60  # too many tasks are unfinished: read tasks instead of submitting more
+        if not recent or chance < 40:
+            first = self._new(recent)
+            similar = [self._similar(first) for _ in range(self._random.choice((0, 0, 0, 2)))]
+            requests = [Request(one) for one in (first, *similar)]
+            self._shared.requests += requests
+            await asyncio.gather(*(self._submit(client, request) for request in requests))
+        elif chance < 48:
+            # Repeat a request of any client. That client may be sending it at the same time. It must take effect once.
+            await self._submit(client, self._random.choice(self._shared.requests[-20:]))
+        elif chance < 50:
+            await self._contradict(client, self._random.choice(recent))
+        elif chance < 60:
+            await self._cancel(client, self._random.choice(recent))
+        elif chance < 90:
+            await self._read(client, self._random.choice(self._random.choice(recent).task_ids))
+        else:
+            await self._read_job(client, [one for one in recent if one.job_id])
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def _new(self, others: Sequence[Request]) -> m.Submission:
+        random = self._random
+        self._made += 1
+        first_ms, last_ms = _weighted(random, DURATIONS_MS)
+        failing, dying = random.choice((0, 0, 0, 0, 0, 1, 2)), random.choice((0,) * 12 + (1,))
+        array = None
+        if random.random() < 0.15:
+            array = m.ArrayRange(0, random.randrange(1, 7), random.choice((0, 0, 1)))
+        duration_ms = random.randint(first_ms, last_ms)
+        size = _weighted(random, SIZES)
+        numbers = (duration_ms, failing, dying, size)
+        return m.Submission(
+            random.choice(("workload",) * 7 + ("workload-isolated",)),
+            (self._shared.ledger, *map(str, numbers)),
+            payload=(b"%d." % size * size)[:size],
+            priority=random.choice((0, 0, 0, 5)),
+            retries=random.choice((0, 1, 3)),
+            backoff=m.Backoff(20, 500),
+            run_timeout_ms=random.choice((0,) * 9 + (1_500,)),
+            array=array,
+            after=self._after(others),
+            request_id=f"{self._name}-{self._made}",
+        )
+
+    def _similar(self, first: m.Submission) -> m.Submission:
+        """Return a submission with other arguments and another payload. The leader merges it with the first one."""
+        new = self._new(())
+        return replace(first, args=new.args, payload=new.payload, request_id=new.request_id)
+
+    def _after(self, others: Sequence[Request]) -> tuple[m.Dependency, ...]:
+        """Choose dependencies among recently acknowledged requests; they may be pending, running or ended."""
+        random = self._random
+        if not others or random.random() >= AFTER_CHANCE:
+            return ()
+        found: dict[str, m.Dependency] = {}
+        for other in random.sample(others, min(len(others), random.choice((1, 1, 2, 3)))):
+            whole = bool(other.job_id) and random.random() < 0.5
+            target = other.job_id if whole else random.choice(other.task_ids)
+            found[target] = m.Dependency(target, random.choice((m.Condition.OK, m.Condition.ANY)))
+        return tuple(found.values())
+
+    async def _submit(self, client: AsyncClient, request: Request) -> None:
+        """Send the request until it is acknowledged, always under the same id, so that it takes effect once."""
+        while True:
+            invoked_ns = time.monotonic_ns()
+            try:
+                accepted = await client.submit(request.submission)
+            except RaftdError as error:
+                self._note(SUBMIT, request.request_id, invoked_ns, asked=request.asked(), error=error)
+                continue
+            task_ids = accepted.task_ids or (accepted.task_id,)
+            answer = {
+                "task_ids": task_ids,
+                "job_id": accepted.job_id,
+                "fresh": not accepted.duplicate,
+            }
+            self._note(SUBMIT, request.request_id, invoked_ns, asked=request.asked(), answer=answer)
+            request.task_ids, request.job_id = task_ids, accepted.job_id
+            return
+
+    async def _contradict(self, client: AsyncClient, known: Request) -> None:
+        """Send a different request with the id of an acknowledged one. The cluster must refuse it."""
+        other = Request(
+            m.Submission("workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=known.request_id)
+        )
+        invoked_ns = time.monotonic_ns()
+        try:
+            accepted = await client.submit(other.submission)
+        except RequestIdConflict:
+            answer: dict[str, Any] = {"conflict": True}
+        except Unavailable as error:
+            self._note(SUBMIT, known.request_id, invoked_ns, asked=other.asked(), error=error)
+            return
+        else:
+            answer = {"task_ids": [accepted.task_id], "job_id": "", "fresh": not accepted.duplicate}
+        self._note(SUBMIT, known.request_id, invoked_ns, asked=other.asked(), answer=answer)
+
+    async def _cancel(self, client: AsyncClient, request: Request) -> None:
+        whole = bool(request.job_id) and self._random.random() < 0.5
+        target = request.job_id if whole else self._random.choice(request.task_ids)
+        invoked_ns = time.monotonic_ns()
+        try:
+            [cancelled] = await client.cancel(target)
+        except RaftdError as error:
+            self._note(CANCEL, target, invoked_ns, error=error)
+            return
+        if isinstance(cancelled.error, NotFound):
+            self._note(CANCEL, target, invoked_ns, answer={"not_found": True})
+        elif cancelled.error is not None:
+            raise AssertionError(f"cancel of {target}: {cancelled.error}")
+        else:
+            self._note(CANCEL, target, invoked_ns, answer={"state": None if whole else cancelled.state})
+
+    async def _read(self, client: AsyncClient, task_id: str) -> None:
+        invoked_ns = time.monotonic_ns()
+        try:
+            if self._random.random() < 0.5:
+                task = await client.task(task_id)
+            else:
+                task = await self._read_at(self._random.choice(self._shared.endpoints.addresses)[1], task_id)
+        except NotFound:
+            self._note(READ, task_id, invoked_ns, answer={"not_found": True})
+        except Unavailable as error:
+            self._note(READ, task_id, invoked_ns, error=error)
+        else:
+            self._note(READ, task_id, invoked_ns, answer={}, tasks=(TaskView.of(task),))
+
+    async def _read_at(self, address: str, task_id: str) -> m.Task:
+        """Read a task from this node: the SDK would ask the leader, but followers must answer correctly too."""
+        channel = self._channels.get(address)
+        if channel is None:
+            encryption = TlsConfig(self._shared.endpoints.certificates.encode())
+            channel = self._channels[address] = open_channel(address, DIRECTLY, encryption)
+        signed = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
+        try:
+            answer = await SchedulerStub(channel).Get(
+                GetRequest(task_id=task_id), timeout=CALL_S, metadata=signed
+            )
+        except aio.AioRpcError as error:
+            raise error_of(error, address) from error
+        return wire.task(answer.task)
+
+    async def _read_job(self, client: AsyncClient, requests: Sequence[Request]) -> None:
+        if not requests:
+            return
+        job_id = self._random.choice(requests).job_id
+        invoked_ns = time.monotonic_ns()
+        try:
+            tasks = [TaskView.of(task) async for task in client.tasks(job_id=job_id)]
+        except Unavailable as error:
+            self._note(READ, job_id, invoked_ns, error=error)
+        else:
+            self._note(READ, job_id, invoked_ns, answer={}, tasks=tuple(tasks))
+
+    def _note(
+        self,
+        what: str,
+        about: str,
+        invoked_ns: int,
+        *,
+        asked: dict[str, Any] | None = None,
+        answer: dict[str, Any] | None = None,
+        tasks: tuple[TaskView, ...] = (),
+        error: RaftdError | None = None,
+    ) -> None:
+        """Record a call with its answer. If there was no answer, record the error: the call may have taken effect."""
+        if error is not None:
+            if not isinstance(error, Unavailable):
+                raise AssertionError(f"{what} {about}: {error}") from error
+            asked = {**(asked or {}), "error": f"{type(error).__name__}: {error}"}
+        self._shared.history.note(
+            self._name, what, about, invoked_ns, asked=asked, answer=answer, tasks=tasks
+        )
+
+
+async def map_in_chunks(shared: Shared) -> None:
+    """Run one ``map`` of quick calls after the other until `Shared.stopping` is set, and check the results.
+
+    The history leaves out their tasks, which have the kind ``python``.
+    """
+    numbers = range(MAP_COUNT)
+    with RaftExecutor(cluster=shared.endpoints, priority=10) as executor:
+        while not shared.stopping.is_set():
+            invoked_ns = time.monotonic_ns()
+            results = await asyncio.to_thread(lambda: list(executor.map(hex, numbers)))
+            assert results == list(map(hex, numbers)), "map has returned wrong results"
+            shared.history.note("mapper", MAP, "", invoked_ns, answer={})
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(shared.stopping.wait(), MAP_PAUSE_S)
+
+
+async def applied_index(shared: Shared) -> int:
+    """Return the applied index of the cluster."""
+    async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
+        return (await client.status(recent_count=0)).read.applied_index
+
+
+async def watch(shared: Shared, since: int) -> None:
+    """Record all changes of tasks after this log index, until this coroutine is cancelled."""
+    async with AsyncClient(shared.endpoints, timeout_s=CALL_S) as client:
+        async for batch in client.watch(from_index=since):
+            now_ns = time.monotonic_ns()
+            if batch.gap or batch.interruption is not None:
+                answer = {"gap": batch.gap, "interruption": batch.interruption or ""}
+                shared.history.note("watch", WATCH, "", now_ns, answer=answer)
+            for change in batch.changes:
+                if change.task is not None and change.task.kind != "python":
+                    if change.task.state.terminal:
+                        shared.ended.add(change.task.task_id)
+                    answer = {"index": change.index, "change": change.change}
+                    seen = (TaskView.of(change.task),)
+                    shared.history.note(
+                        "watch", WATCH, change.task.task_id, now_ns, answer=answer, tasks=seen
+                    )
+
+
+async def find_leader(shared: Shared) -> str:
+    """Return the leader's name, or an empty string if the nodes name none within a second."""
+    async with AsyncClient(shared.endpoints, timeout_s=1.0) as client:
+        try:
+            return (await client.status(recent_count=0)).leader or ""
+        except Unavailable:
+            return ""
+
+
+async def read_the_record(shared: Shared) -> None:
+    """Read every task at the end, and the result of every task that succeeded."""
+    async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
+        invoked_ns = time.monotonic_ns()
+        tasks = [task async for task in client.tasks() if task.kind != "python"]
+        views = tuple(map(TaskView.of, tasks))
+        shared.history.note("auditor", RECORD, "", invoked_ns, answer={}, tasks=views)
+        for task in tasks:
+            if task.state is m.TaskState.SUCCEEDED:
+                result = await client.result(task)
+                answer = {"result": result.decode()}
+                shared.history.note("auditor", RESULT, task.task_id, time.monotonic_ns(), answer=answer)
+
+
+def _weighted(random: Random, choices: Iterable[tuple[int, Any]]) -> Any:
+    weights, values = zip(*choices, strict=True)
+    return random.choices(values, weights)[0]

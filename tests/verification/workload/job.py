@@ -1,0 +1,240 @@
+"""Workload with a large job and a graph, which checks what the cluster says about them while leaders are killed.
+
+During the run, clients ask how many tasks have ended, and why tasks wait. Each answer contains the log index at which
+it was valid. In the end, each task record contains the log index at which the task ended. `truth` compares these
+indices to check whether the answers were true.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import TypeVar
+
+from raftctl import AsyncClient
+from raftctl.client import models as m
+from raftctl.client.errors import Unavailable
+from tests.e2e.conftest import ProcessCluster
+from tests.verification.workload import ledger
+from tests.verification.workload.progress_audit import CountsTold, Explained, ran_wrongly, untruths
+
+T = TypeVar("T")
+
+WIDTH = 8
+"""Number of parallel tasks in a diamond: one task, then these in parallel, then one that depends on all of them."""
+READ_S = 0.05
+EXPLAIN_S = 0.02
+CALL_S = 10.0
+SUBMIT_S = 120.0
+"""Timeout of the submissions. They must succeed, even if a busy machine leaves the cluster without a leader."""
+PATIENCE_S = 600.0
+PRIORITY = 1_000
+"""Priority of the graph's tasks. Otherwise they would start only after the large job, which is submitted first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """Size of a run: the job, the graph, and the fractions of the job after which a leader is killed."""
+
+    job_count: int = 10_000
+    graph_count: int = 1_000
+    kills_at: tuple[float, ...] = (0.25, 0.6)
+
+
+@dataclass(frozen=True, slots=True)
+class JobReport:
+    """Result of `run_job`: the killed leaders, the collected answers, and the failed checks."""
+
+    sizes: Sizes
+    took_s: float
+    killed: Sequence[str]
+    counts: Sequence[CountsTold]
+    explained: Sequence[Explained]
+    failures: Sequence[str]
+
+    def __str__(self) -> str:
+        waiting = [one for one in self.explained if not one.state.terminal]
+        on_others = sum(bool(one.waits_for) for one in waiting)
+        lines = [
+            f"{self.sizes}",
+            f"all ended after {self.took_s:.1f} s; leaders killed: {', '.join(self.killed)}",
+            f"progress reports: {len(self.counts)}",
+            f"explanations: {len(self.explained)}, {len(waiting)} of unfinished tasks, {on_others} with dependencies",
+        ]
+        if not self.failures:
+            return "\n".join([*lines, "no violations"])
+        return "\n".join([*lines, f"{len(self.failures)} violations:", *self.failures[:20]])
+
+
+def diamonds(count: int) -> list[tuple[int, ...]]:
+    """Return the dependencies of each task: one task, then WIDTH in parallel, then one that joins them, ..."""
+    after: list[tuple[int, ...]] = [()]
+    while len(after) < count:
+        top = len(after) - 1
+        middle = range(top + 1, min(top + 1 + WIDTH, count))
+        after += [(top,)] * len(middle)
+        if len(after) < count:
+            after.append(tuple(middle))
+    return after
+
+
+def run_job(sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int = 1) -> JobReport:
+    """Run the workload on a running cluster of five nodes that offers the workload's task kinds."""
+    directory.mkdir(parents=True, exist_ok=True)
+    return asyncio.run(_Run(sizes, cluster, directory, seed).run())
+
+
+class _Run:
+    def __init__(self, sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int) -> None:
+        self._sizes = sizes
+        self._cluster = cluster
+        self._random = Random(seed)
+        self._ledger = directory / "ledger"
+        self._counts: list[CountsTold] = []
+        self._explained: list[Explained] = []
+        self._failures: list[str] = []
+        self._killed: list[str] = []
+        self._over = asyncio.Event()
+        self._endpoints = cluster.endpoints()
+
+    async def run(self) -> JobReport:
+        """Submit the job and the graph, ask the cluster about them until they end, and then check its answers."""
+        began = time.monotonic()
+        async with AsyncClient(self._endpoints, timeout_s=SUBMIT_S) as client:
+            job, graph = await self._submit(client)
+            over = self._over
+            readers = [
+                asyncio.create_task(self._read_counts(job.job_id)),
+                asyncio.create_task(self._read_counts(graph.job_id)),
+                asyncio.create_task(self._explain(job.task_ids)),
+                asyncio.create_task(self._explain(graph.task_ids)),
+            ]
+            killing = asyncio.create_task(self._kill_leaders(job.job_id))
+            waits = [asyncio.create_task(self._wait(one.job_id)) for one in (job, graph)]
+            commands = [asyncio.create_task(self._wait_by_command(one.job_id)) for one in (job, graph)]
+            try:
+                async with asyncio.timeout(PATIENCE_S):
+                    await asyncio.gather(killing, *waits, *commands)
+            finally:
+                over.set()
+                for work in (killing, *waits, *commands):
+                    work.cancel()
+            await asyncio.gather(*readers)
+            took_s = time.monotonic() - began
+            tasks = [task for one in (job, graph) async for task in client.tasks(job_id=one.job_id)]
+        after = diamonds(self._sizes.graph_count)
+        edges = {
+            task_id: tuple(graph.task_ids[place] for place in places)
+            for task_id, places in zip(graph.task_ids, after, strict=True)
+        }
+        expected = {job.job_id: self._sizes.job_count, graph.job_id: self._sizes.graph_count}
+        self._failures += untruths(expected, tasks, edges, self._counts, self._explained)
+        self._failures += ran_wrongly(tasks, edges, ledger.load(self._ledger))
+        return JobReport(
+            self._sizes, took_s, self._killed, self._counts, self._explained, tuple(self._failures)
+        )
+
+    async def _submit(self, client: AsyncClient) -> tuple[m.Accepted, m.Accepted]:
+        words = (str(self._ledger), "0", "0", "0", "0")
+        array = m.ArrayRange(0, self._sizes.job_count - 1)
+        job = await client.submit(m.Submission("workload", words, array=array))
+        one = m.Submission("workload", words, priority=PRIORITY)
+        # The other tasks of the graph wait for the first one. It runs for 3 s, so that there is time to ask about them.
+        first = m.Submission("workload", (words[0], "3000", *words[2:]), priority=PRIORITY)
+        conditions = (m.Condition.OK, m.Condition.ANY)
+        tasks = tuple(
+            m.GraphTask(
+                one if places else first,
+                tuple(m.GraphEdge(place, self._random.choice(conditions)) for place in places),
+            )
+            for places in diamonds(self._sizes.graph_count)
+        )
+        return job, await client.submit_graph(m.Graph(tasks))
+
+    # --- answers ------------------------------------------------------------------------------------------------------
+
+    async def _wait(self, job_id: str) -> None:
+        """Collect what `wait_job` reports at the end of the job."""
+        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+            told = await client.wait_job(job_id)
+            self._counts.append(CountsTold.of("wait", told))
+            if told.ended != told.total:
+                self._failures.append(f"the wait for {job_id} returned before its end: {told}")
+
+    async def _wait_by_command(self, job_id: str) -> None:
+        """Run `raftctl job wait` as a process, and check that the job has ended when it returns."""
+        outcome = await asyncio.to_thread(self._job_wait, job_id)
+        if outcome:
+            self._failures.append(outcome)
+        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+            job = await self._ask(lambda: client.job(job_id))
+            if job is not None and job.succeeded != job.total:
+                self._failures.append(f"raftctl job wait {job_id} returned before its end: {job}")
+
+    def _job_wait(self, job_id: str) -> str:
+        command = self._cluster.start("job", "wait", job_id)
+        try:
+            output, errors = command.communicate(timeout=PATIENCE_S)
+        finally:
+            command.kill()
+        return "" if command.returncode == 0 else f"job wait {job_id}: {command.returncode} {output} {errors}"
+
+    async def _read_counts(self, job_id: str) -> None:
+        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+            while not await self._over_in(READ_S):
+                job = await self._ask(lambda: client.job(job_id))
+                if job is not None:
+                    self._counts.append(CountsTold.of("info", job))
+
+    async def _explain(self, task_ids: Sequence[str]) -> None:
+        """Ask for explanations of tasks that will run soon, and of random ones."""
+        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+            place, near = 0, -1
+            asked = len(task_ids) - 1  # begin with the last task, because in a graph it waits for others
+            while True:
+                told = await self._ask(partial(client.explain, task_ids[asked]))
+                if told is not None:
+                    self._explained.append(Explained.of(told))
+                    if told.task.state.terminal and asked == near:
+                        place = asked
+                if await self._over_in(EXPLAIN_S):
+                    return
+                near = min(place + self._random.randrange(3 * WIDTH), len(task_ids) - 1)
+                asked = self._random.choice((near, near, self._random.randrange(len(task_ids))))
+
+    async def _ask(self, call: Callable[[], Awaitable[T]]) -> T | None:
+        """Return the answer, or None if no node answers because there is no leader."""
+        with contextlib.suppress(Unavailable):
+            return await call()
+        return None
+
+    async def _over_in(self, seconds: float) -> bool:
+        """Wait up to this long for the end of the run; return whether it has ended."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._over.wait()
+        return self._over.is_set()
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    async def _has_ended(self, client: AsyncClient, job_id: str, part: float) -> bool:
+        job = await self._ask(lambda: client.job(job_id))
+        return job is not None and job.ended >= part * job.total
+
+    async def _kill_leaders(self, job_id: str) -> None:
+        """Kill the leader at each planned fraction of the job, and start that node again."""
+        async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
+            for part in self._sizes.kills_at:
+                while not await self._has_ended(client, job_id, part):
+                    if await self._over_in(READ_S):
+                        return
+                leader = await asyncio.to_thread(self._cluster.leader)
+                await asyncio.to_thread(self._cluster.run, "kill", leader)
+                self._killed.append(leader)
+                await asyncio.to_thread(self._cluster.run, "node", "start", leader)

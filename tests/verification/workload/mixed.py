@@ -1,0 +1,334 @@
+"""Mixed workload: files, named maps, pauses, a schedule and backups, while nodes fail and lose their disks.
+
+Each kind of work has a thread and a fixed pace. The timeouts are longer than any fault, so each error is a violation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import subprocess
+import threading
+import time
+import traceback
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from raftctl import AsyncClient, Client
+from raftctl.client import models as m
+from raftctl.client.errors import BlobNotFound, RaftdError, Unavailable
+from raftd.base.digests import digest_of
+from tests.e2e.conftest import ProcessCluster
+from tests.raftd.backup.contents import read_contents
+from tests.support import wait_until
+from tests.verification.workload import ledger
+from tests.verification.workload.checker import Checker, Sample
+from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
+from tests.verification.workload.nemesis import SPARED, WORKER, MixedNemesis
+from tests.verification.workload.observer import Observer
+
+CONFIG = "snapshot_entries = 2000\nkept_entries = 500\nsegment_bytes = 1048576\n"
+"""Settings of the nodes. With the defaults, the log of this light load would grow for much of the hour."""
+OWNERS = ("ada", "bob")
+SIZES_BYTES = (100, 20_000, 3_000, 200_000, 3_000_000, 0, 60_000)
+LANES = 3
+"""How many pairs of programs each owner has at most at the same time."""
+WORKER_LANES = 2
+"""This many lanes always use the worker. With only its random share, its disk would vary by a tenth without a leak."""
+MAP_COUNT = 50
+PAUSE_S = 15.0
+PATIENCE_S = 180.0
+
+
+@dataclass(frozen=True, slots=True)
+class MixedReport:
+    """The figures and the violations of a run."""
+
+    lines: tuple[str, ...]
+    failures: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return "\n".join([*self.lines, f"{len(self.failures) or 'no'} violations", *self.failures[:20]])
+
+
+class MixedRun:
+    """One run on a cluster of five members and a worker, which keeps tasks, blobs and request ids for `retention_s`."""
+
+    def __init__(
+        self, cluster: ProcessCluster, directory: Path, seed: int, for_s: float, retention_s: int
+    ) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self._cluster = cluster
+        self._seed = seed
+        self._for_s = for_s
+        self._retention_s = retention_s
+        self._ledger = directory / "ledger"
+        self._history = History(directory / "history.jsonl")
+        self._checker = Checker(self._violation)
+        self._observer = Observer(cluster, directory, self._violation)
+        self._began = time.monotonic()
+        self._stopping = threading.Event()
+        self._failures: list[str] = []
+        self._samples: list[Sample] = []
+        self._tokens: dict[str, str] = {}
+        self._submitted_at_s: dict[str, float] = {}  # by task id
+        self._outputs: dict[
+            str, tuple[str, str]
+        ] = {}  # by task id: the name and expected digest of its output file
+        self._to_reread: deque[tuple[float, Callable[[], None]]] = deque()
+
+    def run(self) -> MixedReport:
+        """Run the work and the faults, and return the report."""
+        os.environ["XDG_STATE_HOME"] = str(self._cluster.home)  # new clients find the current members there
+        settings = ("tasks_kept_ms", "blob_retention_ms", "request_retention_ms")
+        self._cluster.run("settings", *(f"{name}={self._retention_s * 1000}" for name in settings))
+        self._cluster.run("node", "label", WORKER, "lanes=yes")
+        with contextlib.closing(self._observer), self._guard("the run"), self._client() as operator:
+            self._tokens = {name: operator.admin.invite(name, "submitter") for name in OWNERS}
+            with self._client(OWNERS[0]) as first, self._client(OWNERS[1]) as second:
+                asyncio.run(self._watch_during(partial(self._work, operator, first, second)))
+            kept = list(operator.tasks())
+            for task in kept:
+                self._see(task)
+            self._checker.count("tasks still kept", len(kept))
+        self._checker.finish(ledger.load(self._ledger))
+        return self._report()
+
+    def _work(self, operator: Client, first: Client, second: Client) -> None:
+        schedule = first.submit(self._program("true", name="tick", cron="*/5 * * * * *"))
+        nemesis = MixedNemesis(self._cluster, self._seed, self._history, self._leader, self._stopping)
+        steps: list[tuple[str, float, Callable[[int], None]]] = [
+            ("faults", 5, lambda _: nemesis.run()),  # returns early only after a violation
+            ("samples", 5, self._sample),
+            ("progress", 60, lambda _: self._say(f"{self._figures()}, {len(self._failures)} violations")),
+            ("map", 20, self._map),
+            ("pause", 40, partial(self._pause, second)),
+            ("backup", 30, partial(self._backup, operator)),
+            ("second reads", 1, self._reread),
+        ]
+        for lane, client in enumerate((first, second) * LANES):
+            steps.append((f"files {lane}", 6, partial(self._files, client, lane)))
+        threads = [threading.Thread(target=self._repeat, args=step, daemon=True) for step in steps]
+        self._began = time.monotonic()
+        for thread in threads:
+            thread.start()
+        self._stopping.wait(self._for_s)
+        self._stopping.set()
+        for thread, (name, _, _) in zip(threads, steps, strict=True):
+            thread.join(2 * PATIENCE_S)
+            assert not thread.is_alive(), f"the thread {name!r} hangs"
+        first.cancel(schedule.task_id)
+        self._cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
+        nemesis.wait_until_whole()
+        assert not operator.status().lost_blobs, "blobs are lost"
+
+    def _repeat(self, name: str, period_s: float, step: Callable[[int], None]) -> None:
+        """Call `step` once for each period. Catch up after a fault, so that all quarters get the same load."""
+        for number in itertools.count():
+            if self._stopping.wait(max(0.2, number * period_s - self._now_s())):
+                return
+            with self._guard(f"{name}, round {number}"):
+                step(number)
+
+    # --- work ---------------------------------------------------------------------------------------------------------
+
+    def _files(self, client: Client, lane: int, number: int) -> None:
+        """Upload a file, and pass it through two programs. Each appends the id of its task."""
+        size = SIZES_BYTES[(lane + number) % len(SIZES_BYTES)]
+        data = Random(f"{self._seed}/{lane}/{number}").randbytes(size)
+        path = self._cluster.home / f"input-{lane}"
+        path.write_bytes(data)
+        [digest] = client.upload_files(path).values()
+        body = "sleep {}; (cat {}; echo $RAFTD_TASK_ID) >{}"
+        sleep_s = 8 if (lane + number) % 20 == 19 else 0.5  # some programs outlast a lease
+        submit = partial(self._submit, client, require={"lanes": "yes"} if lane < WORKER_LANES else {})
+        one = submit(body.format(sleep_s, "a", "b"), files={"a": digest}, outputs=("b",))
+        two = submit(body.format(0, "b", "c"), inputs=(f"{one.task_id}:b",), outputs=("c",))
+        for task_id, name in ((one.task_id, "b"), (two.task_id, "c")):
+            [task] = client.wait(task_id, timeout_s=PATIENCE_S, on_ended=self._see)
+            assert task.owner == OWNERS[lane % len(OWNERS)], f"wrong owner: {task}"
+            data += f"{task_id}\n".encode()
+            self._outputs[task_id] = name, digest_of(data)
+            read = partial(self._read, client, task_id, name, data)
+            read()
+            self._to_reread.append((self._now_s() + self._retention_s / 3, read))
+
+    def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
+        found: bytes | Exception
+        try:
+            task = client.task(task_id)
+            self._see(task)
+            found = client.blob_get(task.output_files[name].digest)
+        except RaftdError as error:
+            found = error
+        self._note(RESULT, f"{task_id}:{name}", right=found == expected, size_bytes=len(expected))
+        self._checker.file(f"{task_id}:{name}", expected, found)
+
+    def _reread(self, _: int) -> None:
+        while self._to_reread and self._to_reread[0][0] <= self._now_s():
+            self._to_reread.popleft()[1]()
+            self._checker.count("second reads")
+
+    def _map(self, number: int) -> None:
+        """Start a named map with one client, close it, and get the results with another one."""
+        owner, name = OWNERS[number % len(OWNERS)], f"map-{number}"
+        numbers = range(number, number + MAP_COUNT)
+        commands = [f"sleep 0.2; echo {one}" for one in numbers]
+        with self._client(owner) as client:
+            client.with_options(name=name).map(subprocess.getoutput, commands)[0].result(PATIENCE_S)
+        with self._client(owner) as client:
+            results = client.gather(client.futures(name), timeout_s=PATIENCE_S)
+        assert results == list(map(str, numbers)), f"wrong results of {name}: {results}"
+        self._note(MAP, name)
+        self._checker.count("named maps")
+
+    def _pause(self, client: Client, _: int) -> None:
+        job = self._submit(client, "sleep 0.5", array=range(6), limits={"paused": 1})
+
+        def attempts() -> set[m.FencingToken]:
+            return {one.fencing_token for task in client.tasks(job_id=job.job_id) for one in task.attempts}
+
+        [paused] = client.pause(job.job_id)
+        self._note("pause", job.job_id, count=paused.count)
+        try:
+            before = attempts()
+            self._stopping.wait(PAUSE_S)
+            self._checker.paused(job.job_id, before, attempts())
+        finally:
+            client.resume(job.job_id)
+            self._note("resume", job.job_id)
+        client.wait(job.task_ids, timeout_s=PATIENCE_S, on_ended=self._see)
+
+    def _backup(self, operator: Client, _: int) -> None:
+        """Take a backup, and compare it with what was acknowledged before it started."""
+        path = self._cluster.home / "mixed.backup"
+        submitted_at_s, outputs = self._submitted_at_s.copy(), self._outputs.copy()
+
+        def try_backup() -> bool:
+            try:
+                operator.admin.backup(path)
+            except (Unavailable, BlobNotFound):  # unlike other requests, a backup tries each node only once
+                self._checker.count("backup retries")
+                return False
+            return True
+
+        wait_until(try_backup, PATIENCE_S, "a backup succeeds")
+        expired_s = self._now_s() - self._retention_s
+        task_ids = [task_id for task_id, at_s in submitted_at_s.items() if at_s > expired_s]
+        self._note("backup", path.name, task_count=len(task_ids))
+        self._checker.backup(read_contents(path), task_ids, outputs)
+
+    def _program(self, body: str, **options: Any) -> m.Submission:
+        """Return a shell script that writes its start and its end to the ledger."""
+        line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
+        return m.Submission(
+            "shell", ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"), **options
+        )
+
+    def _submit(self, client: Client, body: str, **options: Any) -> m.Accepted:
+        started_s = self._now_s()
+        accepted = client.submit(self._program(body, **options))
+        task_ids = accepted.task_ids or (accepted.task_id,)
+        self._note(SUBMIT, accepted.request_id, task_ids=task_ids)
+        self._checker.acknowledged(task_ids)
+        self._submitted_at_s.update(dict.fromkeys(task_ids, started_s))
+        return accepted
+
+    def _client(self, owner: str = "") -> Client:
+        return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout_s=PATIENCE_S)
+
+    def _leader(self) -> str:
+        with contextlib.suppress(Unavailable), Client(self._cluster.name, timeout_s=1.0) as client:
+            return client.status(recent_count=0).leader or ""
+        return ""
+
+    # --- record -------------------------------------------------------------------------------------------------------
+
+    async def _watch_during(self, work: Callable[[], None]) -> None:
+        watching = asyncio.create_task(self._watch())
+        try:
+            await asyncio.to_thread(work)
+        finally:
+            self._stopping.set()
+            watching.cancel()
+
+    async def _watch(self) -> None:
+        with self._guard("the watch"):
+            async with AsyncClient(self._cluster.name, timeout_s=PATIENCE_S) as client:
+                async for batch in client.watch(from_index=1):
+                    if batch.gap:
+                        self._checker.count("gaps of the watch")
+                        async for task in client.tasks():
+                            self._see(task)
+                    for change in batch.changes:
+                        if change.task is not None:
+                            self._see(change.task, by_watch=change.change == change.task.state)
+
+    def _see(self, task: m.Task, *, by_watch: bool = False) -> None:
+        if task.schedule_id and task.scheduled_at_ms:
+            self._checker.scheduled(task.task_id, task.scheduled_at_ms)
+        if task.state.terminal and (task.schedule_id or not task.cron):  # the schedule itself is cancelled
+            view = TaskView.of(task)
+            self._note(WATCH if by_watch else READ, task.task_id, view)
+            self._checker.ended(view, by_watch=by_watch)
+
+    def _sample(self, _: int) -> None:
+        self._observer.copy_logs()
+        for sample in self._observer.samples(self._now_s()):
+            self._samples.append(sample)
+            self._note("sample", sample.node, **asdict(sample))
+
+    @contextlib.contextmanager
+    def _guard(self, what: str) -> Iterator[None]:
+        """Report an exception as a violation, so that the run goes on."""
+        try:
+            yield
+        except Exception as error:
+            self._violation(f"{what}: {type(error).__name__}: {error}")
+            self._note("traceback", what, text=traceback.format_exc())
+
+    def _violation(self, text: str) -> None:
+        self._failures.append(text)
+        self._note("violation", text)
+        self._say(f"VIOLATION: {text}")
+
+    def _note(self, what: str, about: str, *tasks: TaskView, **answer: Any) -> None:
+        self._history.note("mixed", what, about, time.monotonic_ns(), answer=answer, tasks=tasks)
+
+    def _say(self, text: str) -> None:
+        print(f"{time.strftime('%H:%M:%SZ', time.gmtime())} ({self._now_s():.0f} s) {text}", flush=True)
+
+    def _now_s(self) -> float:
+        return time.monotonic() - self._began
+
+    def _figures(self) -> str:
+        faults = Counter(one.about.split()[0] for one in self._history.events if one.what == FAULT)
+        kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(faults.items()))
+        return f"{self._checker.figures()}, {faults.total()} faults ({kinds})"
+
+    def _report(self) -> MixedReport:
+        # A file stays for two retention times: that of its task, and then its own. The first half must be longer.
+        least_s = 8 * self._retention_s
+        enforced = self._for_s >= least_s
+        lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._figures()]
+        spared = [one for one in self._samples if one.node == SPARED]
+        worker = [one for one in self._samples if one.node == WORKER]
+        members = [one for one in self._samples if one.node != WORKER]
+        groups = {f"{SPARED} (never restarted)": spared, "the average member": members, "the worker": worker}
+        for what, samples in groups.items():
+            lines += self._checker.growth(what, samples, self._for_s, enforced=enforced)
+        if not enforced:
+            lines.append(f"growth is not checked in a run of less than {least_s} s")
+        last = {one.node: one for one in self._samples if one.at_s > self._for_s - 30}
+        lines += [
+            f"{name} at the end: {one.age_s:.0f} s old, memory {one.memory_mib:.1f} MiB, disk {one.disk_mib:.1f} MiB"
+            for name, one in sorted(last.items())
+        ]
+        return MixedReport(tuple(lines), tuple(self._failures))

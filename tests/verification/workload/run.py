@@ -1,0 +1,151 @@
+"""One workload run: clients and faults for some time, then a phase without faults, the final read and the audit."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from tests.e2e.conftest import ProcessCluster
+from tests.verification.workload import ledger
+from tests.verification.workload.audit import audit
+from tests.verification.workload.clients import (
+    Client,
+    Shared,
+    applied_index,
+    find_leader,
+    map_in_chunks,
+    read_the_record,
+    watch,
+)
+from tests.verification.workload.history import FAULT, RECORD, SUBMIT, WATCH, Event, History, load
+from tests.verification.workload.nemesis import Nemesis
+from tests.verification.workload.operations import CASCADED
+
+PLUGIN = Path(__file__).parent / "plugin"
+SETTLE_S = 60.0
+SETTLE_TRIES = 4
+"""How many times to wait `SETTLE_S` for all tasks to end. On a busy machine, one wait may be too short."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Parameters of a run. The same plan makes the same random choices, but real time makes each history different.
+
+    Attributes:
+        for_s: how long faults are injected.
+        pause_s: mean time between two operations of a client.
+        with_map: whether a further client calls ``RaftExecutor.map``.
+    """
+
+    seed: int
+    for_s: float
+    client_count: int = 8
+    pause_s: float = 0.3
+    with_map: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """Result of a run."""
+
+    plan: Plan
+    directory: Path
+    events: Sequence[Event]
+    failures: Sequence[str]
+
+    def __str__(self) -> str:
+        counts = Counter(event.what for event in self.events if event.what != WATCH)
+        unknown = sum(event.answer is None for event in self.events)
+        [record] = [event for event in self.events if event.what == RECORD]
+        states = Counter(str(task.state) for task in record.tasks)
+        outcomes = Counter(str(one.outcome) for task in record.tasks for one in task.attempts)
+        faults = Counter(event.about.split()[0] for event in self.events if event.what == FAULT)
+        after = {event.about for event in self.events if event.what == SUBMIT and event.asked["after"]}
+        cascaded = sum(CASCADED in task.reason for task in record.tasks)
+        lines = [
+            f"{self.plan}",
+            f"operations: {_words(counts)}; {unknown} without an answer",
+            f"tasks: {_words(states)}",
+            f"dependencies: {len(after)} submissions; {cascaded} tasks cancelled because of one",
+            f"attempts: {_words(outcomes)}",
+            f"faults: {_words(faults)}",
+        ]
+        if not self.failures:
+            return "\n".join([*lines, "no violations"])
+        return "\n".join(
+            [*lines, f"{len(self.failures)} violations:", *self.failures[:20], how_to_repeat(self)]
+        )
+
+
+def how_to_repeat(report: Report) -> str:
+    """Return the instructions to repeat a failed run."""
+    plan = report.plan
+    return (
+        f"seed {plan.seed}; history and ledger: {report.directory}\n"
+        f"repeat the same choices:  scripts/workload --seed {plan.seed} --for-s {plan.for_s:g}\n"
+        f"repeat the audit:    scripts/workload --audit {report.directory}"
+    )
+
+
+def run(plan: Plan, cluster: ProcessCluster, directory: Path) -> Report:
+    """Run the plan on a cluster of five nodes that offers the workload's task kinds; undo all faults at the end."""
+    directory.mkdir(parents=True, exist_ok=True)
+    history = History(directory / "history.jsonl")
+    offset_ns = time.time_ns() - time.monotonic_ns()
+    (directory / "plan.json").write_text(json.dumps({**asdict(plan), "clock_offset_ns": offset_ns}))
+    asyncio.run(_run(plan, cluster, directory, history))
+    return again(directory)
+
+
+def again(directory: Path) -> Report:
+    """Repeat the audit of a stored run."""
+    found = json.loads((directory / "plan.json").read_text())
+    offset_ns = found.pop("clock_offset_ns")
+    events = load(directory / "history.jsonl")
+    failures = audit(events, ledger.load(directory / "ledger"), offset_ns)
+    return Report(Plan(**found), directory, events, failures)
+
+
+async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: History) -> None:
+    shared = Shared(plan.seed, cluster.endpoints(), str(directory / "ledger"), history, plan.pause_s)
+    stopping = threading.Event()
+    loop = asyncio.get_running_loop()
+
+    def leader() -> str:
+        return asyncio.run_coroutine_threadsafe(find_leader(shared), loop).result()
+
+    nemesis = Nemesis(cluster, plan.seed, history, leader, stopping)
+    # Start the watch before the clients: it would otherwise miss their first submissions.
+    watching = asyncio.create_task(watch(shared, await applied_index(shared)))
+    async with asyncio.TaskGroup() as group:
+        for number in range(1, plan.client_count + 1):
+            group.create_task(Client(shared, number).run())
+        if plan.with_map:
+            group.create_task(map_in_chunks(shared))
+        striking = group.create_task(asyncio.to_thread(nemesis.run))
+        try:
+            await asyncio.wait({striking, watching}, timeout=plan.for_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stopping.set()
+        await striking
+        # Stop the clients only after recovery, so that requests that began during a fault are retried until they are
+        # answered.
+        shared.stopping.set()
+    idle = ("cluster", "wait", "--for", "idle", "--timeout", f"{SETTLE_S:g}s")
+    # If tasks have not ended after this loop, the audit reports them.
+    for _ in range(SETTLE_TRIES):
+        if (await asyncio.to_thread(cluster.run, *idle, code=None)).code == 0:
+            break
+    await read_the_record(shared)
+    assert not watching.done(), f"the watch has ended: {watching}"
+    watching.cancel()
+
+
+def _words(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {what}" for what, count in counts.most_common()) or "none"
