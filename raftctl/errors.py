@@ -53,7 +53,7 @@ _TRY = {
 
 
 @contextlib.contextmanager
-def naming_file(path: Path) -> Iterator[None]:
+def attach_filename(path: Path) -> Iterator[None]:
     """Add this file's name to an OSError. Without it, the error of a write does not say which disk is full."""
     try:
         yield
@@ -62,9 +62,9 @@ def naming_file(path: Path) -> Iterator[None]:
         raise
 
 
-def system_error(error: OSError) -> str:
+def format_os_error(error: OSError) -> str:
     """Return what failed and why."""
-    # All writes to files are inside `naming_file`. So an error without a file name is about standard output.
+    # All writes to files are inside `attach_filename`. So an error without a file name is about standard output.
     unnamed = "standard output" if error.errno in (*_NO_ROOM, errno.EIO, errno.EPIPE) else ""
     where = error.filename or unnamed
     if error.errno == errno.ENOENT and not where:  # raised by os.getcwd
@@ -72,12 +72,12 @@ def system_error(error: OSError) -> str:
     return f"{where}: {error.strerror or error}" if where else str(error.strerror or error)
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full(error: OSError) -> bool:
     """Return whether the error means that the disk is full."""
     return error.errno in _NO_ROOM
 
 
-def reported_error_try(message: str) -> str:
+def hint_for_message(message: str) -> str:
     """Return what the user can do about an error that another program has reported; empty if this is not known.
 
     Args:
@@ -87,6 +87,6 @@ def reported_error_try(message: str) -> str:
     return next((try_ for number, try_ in _TRY.items() if os.strerror(number) in message), "")
 
 
-def system_error_try(error: OSError) -> str:
+def hint_for_os_error(error: OSError) -> str:
     """Return what the user can do about the error; empty if there is nothing."""
     return _TRY.get(error.errno or 0, "")

@@ -36,7 +36,7 @@ _EXAMPLES = {"mem": "'8G'", "array": "range(3), or ArrayRange.each(values)"}
 _annotations = functools.cache(get_type_hints)
 
 
-class Takes(Generic[T, Given]):
+class Coerced(Generic[T, Given]):
     """Tells type checkers that a field of a record has the type `T`, and that its constructor also takes `Given`."""
 
     if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def _words(wanted: Any) -> str:
     return "None" if kind is NoneType else str(kind.__name__).replace("ArraySpec", "ArrayRange")
 
 
-def converted(function: str, name: str, value: object, wanted: Any) -> Any:
+def coerce_argument(function: str, name: str, value: object, wanted: Any) -> Any:
     """Return the argument `name` of a function with the type `wanted`.
 
     Raises:
@@ -113,15 +113,15 @@ def converted(function: str, name: str, value: object, wanted: Any) -> Any:
     )
 
 
-def convert_fields(record: Record) -> None:
-    """Convert all fields of a new record, in its ``__post_init__``. Raises like `converted`."""
+def coerce_fields(record: Record) -> None:
+    """Convert all fields of a new record, in its ``__post_init__``. Raises like `coerce_argument`."""
     kind: type = type(record)
     for name, wanted in _annotations(kind).items():
         if type(value := getattr(record, name)) is not wanted:
-            force_setattr(record, name, converted(kind.__name__, name, value, wanted))
+            force_setattr(record, name, coerce_argument(kind.__name__, name, value, wanted))
 
 
-def checked(method: Method) -> Method:
+def validate_call(method: Method) -> Method:
     """Return a method that converts its arguments first. It reads the annotations only when it is called."""
     code = method.__code__
     title = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
@@ -131,12 +131,16 @@ def checked(method: Method) -> Method:
 
     def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _annotations(method)
-        first = [converted(title, name, value, types[name]) for name, value in zip(names, args, strict=False)]
+        first = [
+            coerce_argument(title, name, value, types[name]) for name, value in zip(names, args, strict=False)
+        ]
         further = args[len(names) :]
         if rest:  # cancel(ids) means cancel(*ids)
             wanted = cast(Any, Iterable)[types[rest]]
-            further = converted(title, rest, further[0] if len(further) == 1 else further, wanted)
-        named = {name: converted(title, name, value, types.get(name, Any)) for name, value in kwargs.items()}
+            further = coerce_argument(title, rest, further[0] if len(further) == 1 else further, wanted)
+        named = {
+            name: coerce_argument(title, name, value, types.get(name, Any)) for name, value in kwargs.items()
+        }
         return method(self, *first, *further, **named)
 
     async def wait(self: object, /, *args: Any, **kwargs: Any) -> Any:
@@ -145,13 +149,13 @@ def checked(method: Method) -> Method:
     return cast(Method, functools.wraps(method)(wait if inspect.iscoroutinefunction(method) else call))
 
 
-def checked_methods(*, but: str = "") -> Callable[[type[T]], type[T]]:
-    """Return a decorator that applies `checked` to the public methods of a class, except the one with this name."""
+def validate_methods(*, exclude: str = "") -> Callable[[type[T]], type[T]]:
+    """Return a decorator that applies `validate_call` to the public methods of a class, except the one with this name."""
 
     def decorate(cls: type[T]) -> type[T]:
         for name, member in list(vars(cls).items()):
-            if inspect.isfunction(member) and not name.startswith("_") and name != but:
-                setattr(cls, name, checked(member))
+            if inspect.isfunction(member) and not name.startswith("_") and name != exclude:
+                setattr(cls, name, validate_call(member))
         return cls
 
     return decorate

@@ -20,34 +20,34 @@ def parse_duration_ms(text: str) -> int:
         raise UsageError(error.message, error.try_) from None
 
 
-def without_fraction(ms: int) -> str:
+def format_whole_seconds(ms: int) -> str:
     """Return a duration without fractions of a second, for the live screen: ``4 s``, ``3m05s``."""
     return f"{ms // 1_000} s" if ms < 60_000 else format_duration(ms)
 
 
 @overload
-def iso(ms: float) -> str: ...
+def format_iso(ms: float) -> str: ...
 @overload
-def iso(ms: None) -> None: ...
-def iso(ms: float | None) -> str | None:
+def format_iso(ms: None) -> None: ...
+def format_iso(ms: float | None) -> str | None:
     """Return a date like ``2026-01-31T12:00:00.123000Z``, always in UTC; None for None."""
     if ms is None:
         return None
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
-def clock(ms: float | None) -> str:
+def format_time(ms: float | None) -> str:
     """Return the local time of a date, like ``12:00:00``; dashes for None."""
     if ms is None:
         return "--:--:--"
     return datetime.fromtimestamp(ms / 1000, UTC).astimezone().strftime("%H:%M:%S")
 
 
-def ago(ms: int | None, now: int) -> str:
+def format_age(ms: int | None, now: int) -> str:
     """Return how long ago this was, like ``4.2s ago``. A date in the future counts as now: clocks differ a little."""
     return "-" if ms is None else f"{format_duration(max(now - ms, 0))} ago"
 
 
-def between(start_ms: int | None, end_ms: int | None) -> str:
+def format_span(start_ms: int | None, end_ms: int | None) -> str:
     """Return the time between two dates, like ``4.2s``; a dash if one of them is unknown."""
     return "-" if start_ms is None or end_ms is None else format_duration(end_ms - start_ms)

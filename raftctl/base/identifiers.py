@@ -6,6 +6,6 @@ def is_job(ident: str) -> bool:
     return ident.startswith("j")
 
 
-def number_of(ident: str) -> int:
+def parse_id(ident: str) -> int:
     """Return the number in an id. Tasks and jobs that were submitted later have higher numbers."""
     return int(ident[1:])

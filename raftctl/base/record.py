@@ -40,7 +40,7 @@ class Record(Struct, frozen=True):
     __dataclass_params__ = _OfDataclass()
 
 
-class Answer(Record):
+class ReadResult(Record):
     """A value with the field `read`, which says how fresh it is. Two answers are equal if only `read` differs."""
 
     def _compared(self) -> tuple[object, ...]:

@@ -14,7 +14,7 @@ _UNSAFE_FOR_PEOPLE = f"[\x00-\x1f{_UNSAFE}]"
 _UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps itself escapes the characters below \x20
 
 
-def printable(text: str) -> str:
+def sanitize(text: str) -> str:
     r"""Return the text as one line, with control characters escaped as in Python: ``\x1b[2J``, ``\n``, ``\u202e``.
 
     Idempotent.
@@ -29,12 +29,12 @@ def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> 
     return re.sub(_UNSAFE_IN_JSON, lambda found: json.dumps(found[0])[1:-1], text)
 
 
-def count_of(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """Return a number with its noun: ``1 node``, ``3 nodes``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Return a number of bytes as people read it: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
     amount, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
     while amount >= 1024 and len(units) > 1:
@@ -43,6 +43,6 @@ def size(count: int) -> str:
     return f"{amount:.1f} {units[0]}" if units[0] != "B" and amount < 10 else f"{amount:.0f} {units[0]}"
 
 
-def natural(name: str) -> tuple[int, str]:
+def natural_key(name: str) -> tuple[int, str]:
     """Return the key that sorts the names of nodes: ``n2`` before ``n10``."""
     return len(name), name

@@ -25,7 +25,7 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
-from raftctl.cli.options import GlobalOptions, invocation
+from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.discovery import last
@@ -68,7 +68,11 @@ def _for_typer(command: Command) -> Callable[..., None]:
 
     @wraps(command)
     def function(ctx: typer.Context, **given: Any) -> None:
-        run((with_client if needs_client else command)(invocation(ctx, given.get("cluster_name")), **given))
+        run(
+            (with_client if needs_client else command)(
+                resolve_options(ctx, given.get("cluster_name")), **given
+            )
+        )
 
     context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
     function.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])
@@ -92,8 +96,8 @@ def _connect(options: GlobalOptions) -> AsyncClient:
     endpoints = find_endpoints(options.cluster, options.address)
     if len(endpoints.addresses) > 1:
         # Ask the last known leader first, so that a lost first node does not delay each command.
-        endpoints = replace(endpoints, last_leader=last.noted_leader(), note_leader=last.note_leader)
-    return AsyncClient(endpoints, timeout_s=options.chosen_timeout_s())
+        endpoints = replace(endpoints, last_leader=last.load_leader(), note_leader=last.save_leader)
+    return AsyncClient(endpoints, timeout_s=options.configured_timeout_s())
 
 
 class _MissingClient:

@@ -2,7 +2,7 @@
 
 The scripts call ``raftctl __complete SHELL WORD LINE``. It prints a candidate on each line, followed by a tab and a
 description, or exits with code FILES if the shell should complete file names. It never prints an error, and ends after
-`LIMIT_S` at the latest.
+`TIMEOUT_S` at the latest.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from raftctl.discovery.find import find_endpoints
 from raftd.errors import RaftdError
 from raftd.scheduler.state.model import Settings
 
-FILES = 3
-LIMIT_S = 3.0
-NEWEST_COUNT = 30
-ANSWER_S = 1.0
+FILES_EXIT_CODE = 3
+TIMEOUT_S = 3.0
+MAX_RECENT_IDS = 30
+RPC_TIMEOUT_S = 1.0
 """How long to wait for a node that is asked for the newest tasks or jobs."""
 
 _BASH = """\
@@ -77,11 +77,11 @@ complete -c raftctl -f -a '(__raftctl_complete)'
 
 SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
 
-Found = Mapping[str, str]
+Candidates = Mapping[str, str]
 """Words that can complete what the user is typing, each with a description."""
 
 
-Source: TypeAlias = Callable[[GlobalOptions], Found]
+Completer: TypeAlias = Callable[[GlobalOptions], Candidates]
 """Returns the possible values of a parameter, for the cluster that the command line means."""
 
 
@@ -96,25 +96,25 @@ def main(arguments: Sequence[str]) -> None:
         arguments: the shell, the word that the shell replaces, and the command line up to the cursor.
     """
     signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_S)
+    signal.setitimer(signal.ITIMER_REAL, TIMEOUT_S)
     code = 0
     try:
         shell, replaced, line = arguments
-        words = split(line)
-        for value, description in candidates(words).items():
+        words = split_line(line)
+        for value, description in complete(words).items():
             # bash replaces only the part of the word after the last `=` or `:`, so leave out the rest.
             described = f"{value}\t{description}" if description else value
             shown = value[len(words[-1]) - len(replaced) :] if shell == "bash" else described
             sys.stdout.buffer.write(shown.encode(errors="replace") + b"\n")
         sys.stdout.flush()
     except CompleteFiles:
-        code = FILES
+        code = FILES_EXIT_CODE
     except Exception:
         code = 0  # hide errors: they would appear in the middle of the line that the user is typing
     os._exit(code)  # a normal exit would take time to close the connection
 
 
-def split(line: str) -> list[str]:
+def split_line(line: str) -> list[str]:
     """Return the words after ``raftctl``; the last one is being typed, and may be empty."""
     for quote in ("", "'", '"'):
         try:
@@ -130,13 +130,13 @@ def split(line: str) -> list[str]:
     return words[start + 1 :] or [""]
 
 
-def candidates(words: Sequence[str]) -> Found:
+def complete(words: Sequence[str]) -> Candidates:
     """Return the candidates for the last word.
 
     Raises:
         CompleteFiles: the last word is the name of a file.
     """
-    typed, place = words[-1], _Place(root.command())
+    typed, place = words[-1], _Place(root.get_root())
     for word in words[:-1]:
         place.pass_word(word)
     option, equals, value = typed.partition("=")
@@ -146,7 +146,7 @@ def candidates(words: Sequence[str]) -> Found:
     return _matching(place.candidates(typed), typed)
 
 
-def _matching(found: Found, typed: str) -> Found:
+def _matching(found: Candidates, typed: str) -> Candidates:
     return {value: text for value, text in found.items() if value.startswith(typed)}
 
 
@@ -174,7 +174,7 @@ class _Place:
         """Process one word. Call this for each word before the cursor, from left to right."""
         if self.option is not None:
             if self.option.name in ("cluster", "address", "join_file"):
-                self.options.take(self.option.name, word)
+                self.options.set_option(self.option.name, word)
             self.option = None
         elif word == "--":
             self.only_arguments = True
@@ -189,7 +189,7 @@ class _Place:
         else:
             self.arguments += 1
 
-    def candidates(self, typed: str) -> Found:
+    def candidates(self, typed: str) -> Candidates:
         """Return the candidates for the word at the cursor."""
         if self.option is not None:
             return self.values()
@@ -201,7 +201,7 @@ class _Place:
             return self._subcommands()
         return self.values()
 
-    def values(self) -> Found:
+    def values(self) -> Candidates:
         """Return the values of the option or argument at the cursor."""
         parameter = self.option
         if parameter is None:
@@ -217,9 +217,9 @@ class _Place:
             name: one for one in self.command.params if one.param_type_name == "option" for name in one.opts
         }
 
-    def _subcommands(self) -> Found:
+    def _subcommands(self) -> Candidates:
         if not self.path:
-            return {name: word.help for name, word in root.WORDS.items()}
+            return {name: word.help for name, word in root.COMMANDS.items()}
         return {name: _first_line(one.help) for name, one in self.command.commands.items() if not one.hidden}
 
 
@@ -230,61 +230,61 @@ def _first_line(text: str | None) -> str:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
-def _files(_: GlobalOptions) -> Found:
+def _files(_: GlobalOptions) -> Candidates:
     raise CompleteFiles
 
 
-def _fixed(*values: str) -> Source:
+def _fixed(*values: str) -> Completer:
     return lambda _: dict.fromkeys(values, "")
 
 
-def _clusters(_: GlobalOptions) -> Found:
+def _clusters(_: GlobalOptions) -> Candidates:
     return dict.fromkeys(cluster_names(), "")
 
 
-def _nodes(options: GlobalOptions) -> Found:
+def _nodes(options: GlobalOptions) -> Candidates:
     record = ClusterDirectory(options.cluster_name()).read() if options.address is None else None
     return {} if record is None else {**dict.fromkeys(record.names, ""), "leader": "the current leader"}
 
 
-def _tasks(options: GlobalOptions) -> Found:
+def _tasks(options: GlobalOptions) -> Candidates:
     return {"last": "what you submitted last", **asyncio.run(_newest(options, jobs=False))}
 
 
-def _jobs(options: GlobalOptions) -> Found:
+def _jobs(options: GlobalOptions) -> Candidates:
     return {"last": "your newest job", **asyncio.run(_newest(options, jobs=True))}
 
 
-def _work(options: GlobalOptions) -> Found:
+def _work(options: GlobalOptions) -> Candidates:
     return {**_jobs(options), **_tasks(options)}
 
 
-async def _newest(options: GlobalOptions, *, jobs: bool) -> Found:
+async def _newest(options: GlobalOptions, *, jobs: bool) -> Candidates:
     """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
     endpoints = find_endpoints(options.cluster, options.address)
     absent = endpoints.absent()
     running = tuple((name, address) for name, address in endpoints.addresses if name not in absent)
     if not running:
         return {}
-    client = AsyncClient(replace(endpoints, addresses=running), timeout_s=ANSWER_S)
+    client = AsyncClient(replace(endpoints, addresses=running), timeout_s=RPC_TIMEOUT_S)
     try:
-        async with client, asyncio.timeout(ANSWER_S):
+        async with client, asyncio.timeout(RPC_TIMEOUT_S):
             if jobs:
                 return {
                     job.job_id: f"{job.name or job.kind or 'graph'} ({job.ended}/{job.total})"
-                    async for job in client.jobs(newest_first=True, limit=NEWEST_COUNT, stale=True)
+                    async for job in client.jobs(newest_first=True, limit=MAX_RECENT_IDS, stale=True)
                 }
-            tasks = client.tasks(newest_first=True, limit=NEWEST_COUNT, stale=True)
+            tasks = client.tasks(newest_first=True, limit=MAX_RECENT_IDS, stale=True)
             return {task.task_id: f"{task.title} ({task.state})" async for task in tasks}
     except (RaftdError, TimeoutError):
         return {}
 
 
-def _kinds(_: GlobalOptions) -> Found:
+def _kinds(_: GlobalOptions) -> Candidates:
     return dict.fromkeys(sorted(entry_points(group="raftd.tasks").names), "")
 
 
-_SOURCES: dict[str, Source] = {
+_SOURCES: dict[str, Completer] = {
     **dict.fromkeys(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
     **dict.fromkeys(
         ("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files

@@ -10,7 +10,7 @@ import typer
 
 from raftctl.cli import hint_validation, output, root, suggestions
 from raftctl.cli.options import GlobalOptions
-from raftctl.errors import CliError, system_error, system_error_try
+from raftctl.errors import CliError, format_os_error, hint_for_os_error
 from raftd.errors import ExitCode, RaftdError
 
 
@@ -25,7 +25,7 @@ def run(arguments: Sequence[str]) -> int:
         code = ExitCode.INTERRUPTED
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
         output.print_error("")  # the terminal has printed ^C: let the shell's prompt begin on a new line
-    output.drop_unwritten()
+    output.flush_or_discard()
     return code
 
 
@@ -50,7 +50,7 @@ def _invoke(arguments: Sequence[str], options: GlobalOptions) -> int:
     Do not use ``command.main`` for this. If stdout is closed, it ends the process without a message. The user
     would then not learn, for example, that a task was submitted.
     """
-    command = root.command()
+    command = root.get_root()
     try:
         with command.make_context("raftctl", list(arguments), obj=options) as context:
             command.invoke(context)
@@ -67,7 +67,7 @@ def _report(error: Exception, options: GlobalOptions) -> int:
         # An error of typer: the command line is wrong.
         message, try_, code = _usage(error, format_message(), options)
     elif isinstance(error, OSError):
-        message, try_, code = system_error(error), system_error_try(error), ExitCode.ERROR
+        message, try_, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
     else:
         message, try_, code = (
             f"this is a bug in raftctl: {type(error).__name__}: {error}",
@@ -89,7 +89,7 @@ def _checked(try_: str) -> str:
 
     It can come from a node with another version, which knows other commands.
     """
-    return try_ if all(map(hint_validation.is_valid, hint_validation.commands_in(try_))) else ""
+    return try_ if all(map(hint_validation.is_valid, hint_validation.extract_commands(try_))) else ""
 
 
 _NOT_INTEGER = r"is not a valid int\w*( range)?"
@@ -125,7 +125,7 @@ def _usage(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, 
         message = f"{path} needs a command"
     message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
     message = _with_value(message, error.__cause__)
-    instead = "" if context is None else suggestions.correction(message, context, options.words)
+    instead = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
     if instead:
         message = re.sub(_GUESSES, "", message)
     message = re.sub(_GUESSED_COMMAND, "", message)

@@ -1,7 +1,7 @@
 """Checks that a suggested command line would be accepted if it was typed.
 
-`command_line` checks a command that a function puts together, and `is_valid` also the commands inside a message, which
-`commands_in` finds. `dispatch` prints only suggestions that pass.
+`format_command` checks a command that a function puts together, and `is_valid` also the commands inside a message, which
+`extract_commands` finds. `dispatch` prints only suggestions that pass.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def parse(words: Sequence[str]) -> Any:
     Raises:
         Exception: what ``raftctl`` would report: a `RaftdError`, or an error of typer.
     """
-    command, name, left = root.command(), "raftctl", list(words)
+    command, name, left = root.get_root(), "raftctl", list(words)
     context = None
     options = GlobalOptions(tuple(words))
     while True:
@@ -64,7 +64,7 @@ def is_valid(words: Sequence[str]) -> bool:
     return True
 
 
-def command_line(words: Sequence[str]) -> str:
+def format_command(words: Sequence[str]) -> str:
     """Return the command line with these words after ``raftctl``; empty if ``raftctl`` would not accept it."""
     return " ".join(map(_quoted, ("raftctl", *words))) if is_valid(words) else ""
 
@@ -74,7 +74,7 @@ def _quoted(word: str) -> str:
     return word if re.fullmatch(_PLACEHOLDERS, word) else shlex.quote(word)
 
 
-def commands_in(text: str) -> Iterator[list[str]]:
+def extract_commands(text: str) -> Iterator[list[str]]:
     """Yield the words of each ``raftctl`` command in a message, without ``raftctl`` itself.
 
     A command ends at a comma, colon, semicolon, full stop, closing parenthesis or backtick, and at the end of the text.

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftctl.cli import interrupts
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.errors import ExitCode
 
 MAX_STREAM_BYTES = 64 * 1024 * 1024
 """The limit for pipes and devices: ``/dev/zero`` has no end, and would fill the memory."""
 
-FREE_BYTES = 1 << 30
+MIN_FREE_BYTES = 1 << 30
 """Copies of streams leave this much of the disk for other programs."""
 
 _PIECE_BYTES = 1024 * 1024
@@ -30,7 +30,7 @@ def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | No
         CliError: it is not a regular file, and has not ended within `timeout_s`.
         OSError: it cannot be read; the error names the file.
     """
-    with naming_file(path), interrupts.raising():  # opening a named pipe blocks
+    with attach_filename(path), interrupts.interruptible():  # opening a named pipe blocks
         if path.is_file():
             if max_bytes is not None and path.stat().st_size > max_bytes:
                 raise UsageError(f"{path} has more than {max_bytes >> 20} MiB")
@@ -44,7 +44,7 @@ def read_stdin(timeout_s: float | None = None) -> bytes:
     return _read_some(sys.stdin.buffer, "standard input", timeout_s)
 
 
-def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
+def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
     """Yield the contents of a stream until its end. Nothing may have been read from it before.
 
     Raises:
@@ -54,7 +54,7 @@ def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
     file = getattr(stream, "raw", stream)
     began_s = time.monotonic()
     while True:
-        with interrupts.raising():
+        with interrupts.interruptible():
             if timeout_s is not None and not file.seekable():
                 left_s = began_s + timeout_s - time.monotonic()
                 if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
@@ -72,7 +72,7 @@ def pieces(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
             yield piece
 
 
-def beginning(source: Iterator[bytes], size_bytes: int) -> bytes:
+def read_prefix(source: Iterator[bytes], size_bytes: int) -> bytes:
     """Join pieces until there are more than `size_bytes` bytes, or until their end."""
     found = bytearray()
     while len(found) <= size_bytes and (piece := next(source, b"")):
@@ -81,7 +81,7 @@ def beginning(source: Iterator[bytes], size_bytes: int) -> bytes:
 
 
 def _read_some(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
-    found = beginning(pieces(stream, timeout_s), MAX_STREAM_BYTES)
+    found = read_prefix(iter_chunks(stream, timeout_s), MAX_STREAM_BYTES)
     if len(found) > MAX_STREAM_BYTES:
         raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
     return found

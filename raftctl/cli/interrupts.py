@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
-SAME_PRESS_S = 0.05
+DEBOUNCE_S = 0.05
 """Signals within this time count as one Ctrl-C.
 
 If a wrapper script has started the command, the terminal sends the signal to both, and the script may pass it on.
@@ -32,7 +32,7 @@ class _Handler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         now_s = time.monotonic()
-        if now_s - _Handler._pressed_at_s >= SAME_PRESS_S:
+        if now_s - _Handler._pressed_at_s >= DEBOUNCE_S:
             _Handler._pressed_at_s = now_s
             self._react()
 
@@ -43,7 +43,7 @@ def install() -> None:
 
 
 @contextmanager
-def calling(react: Callable[[], None]) -> Iterator[None]:
+def handle_with(react: Callable[[], None]) -> Iterator[None]:
     """Call `react` for each Ctrl-C in this block, instead of raising KeyboardInterrupt.
 
     Do nothing if the signal is ignored, or if this is not the main thread. `react` can run between any two statements.
@@ -59,12 +59,12 @@ def calling(react: Callable[[], None]) -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def raising() -> AbstractContextManager[None]:
+def interruptible() -> AbstractContextManager[None]:
     """Let Ctrl-C raise KeyboardInterrupt in this block, also in a coroutine.
 
     Use it around code that blocks the event loop, such as reading stdin. Cancelling the coroutine would not end it.
     """
-    return calling(_raise_outside_of_imports)
+    return handle_with(_raise_outside_of_imports)
 
 
 def _raise_outside_of_imports() -> None:

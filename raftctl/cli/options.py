@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
-from raftctl.discovery.target import JOIN_FILE, choosing_variable, chosen_address, resolve_cluster
+from raftctl.discovery.target import JOIN_FILE, chosen_address, find_override_variable, resolve_cluster
 from raftctl.errors import UsageError
 from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
@@ -47,11 +47,11 @@ class GlobalOptions(Struct):
         format: how the command prints its results.
         has_format: whether an option has set ``format``. If not, the user's configuration decides.
         output_file: the file that ``-o`` named, for commands that write one.
-        given_timeout_s: the value of ``--timeout``. Commands that wait for tasks have no other limit.
+        explicit_timeout_s: the value of ``--timeout``. Commands that wait for tasks have no other limit.
         failure_code: the exit code of this command for all errors; None means that each error has its own.
     """
 
-    words: tuple[str, ...] = ()
+    argv: tuple[str, ...] = ()
     cluster: str | None = None
     address_option: str | None = None
     format: OutputFormat = OutputFormat.TABLE
@@ -59,13 +59,13 @@ class GlobalOptions(Struct):
     output_file: Path | None = None
     quiet: bool = False
     verbose: bool = False
-    given_timeout_s: float | None = None
+    explicit_timeout_s: float | None = None
     failure_code: ExitCode | None = None
 
-    def take(self, name: str, value: Any) -> None:
+    def set_option(self, name: str, value: Any) -> None:
         """Store the value of the global option with this name, such as ``join_file``. Raises UsageError."""
         if name == "timeout":
-            self.given_timeout_s = parse_duration_ms(value) / 1000
+            self.explicit_timeout_s = parse_duration_ms(value) / 1000
         elif name == "output":
             for word in value:
                 if word in set(OutputFormat):
@@ -87,22 +87,22 @@ class GlobalOptions(Struct):
             setattr(self, name, value)
 
     @property
-    def machine(self) -> bool:
+    def for_scripts(self) -> bool:
         """Whether stdout must contain only data for a program."""
         return self.format in (OutputFormat.JSON, OutputFormat.NAME, OutputFormat.CSV)
 
     def timeout_s(self, default_s: float | None = None) -> float:
         """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
-        chosen_s = self.chosen_timeout_s(default_s)
+        chosen_s = self.configured_timeout_s(default_s)
         return DEFAULT_TIMEOUT_S if chosen_s is None else chosen_s
 
-    def chosen_timeout_s(self, default_s: float | None = None) -> float | None:
+    def configured_timeout_s(self, default_s: float | None = None) -> float | None:
         """Return the same as `timeout_s`, but None instead of 10 s: then the client of the cluster chooses."""
-        if self.given_timeout_s is not None:
-            return self.given_timeout_s
+        if self.explicit_timeout_s is not None:
+            return self.explicit_timeout_s
         if default_s is not None:
             return default_s
-        chosen = defaults.setting("timeout")
+        chosen = defaults.get_setting("timeout")
         return None if chosen is None else parse_duration_ms(chosen.value) / 1000
 
     @property
@@ -123,7 +123,7 @@ class GlobalOptions(Struct):
                 "this command needs a local cluster and cannot be used with --address or --join-file",
                 "-c NAME instead",
             )
-        if not (variable := choosing_variable()):
+        if not (variable := find_override_variable()):
             raise UsageError(
                 f"this command needs a local cluster, but `cluster use` has chosen {self.address[1:]}",
                 "ask the person who runs that cluster; for one of your own, add -c NAME",
@@ -147,7 +147,7 @@ class GlobalOptions(Struct):
         return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)
 
 
-def invocation(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
+def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
     """Return the global options of this command line.
 
     Args:
@@ -159,7 +159,7 @@ def invocation(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
     options = _kept(ctx)
     options.cluster = options.cluster if cluster is None else cluster
     _refuse_empty_options(ctx)
-    if not options.has_format and (chosen := defaults.setting("output")) is not None:
+    if not options.has_format and (chosen := defaults.get_setting("output")) is not None:
         if chosen.value not in set(OutputFormat):
             raise UsageError(
                 f"{chosen.value!r} in {chosen.source} is not an output format",
@@ -210,7 +210,7 @@ def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     """
     _refuse_empty(param.opts[0], value)
     if value:
-        _kept(ctx).take(param.name or "", value)
+        _kept(ctx).set_option(param.name or "", value)
     return value
 
 
@@ -221,7 +221,7 @@ def _option(*names: str, help: str, metavar: str | None = None, multiple: bool =
     return kind, typer.Option(default, *names, help=help, metavar=metavar, callback=_keep, expose_value=False)
 
 
-def global_parameters() -> list[Any]:
+def build_global_parameters() -> list[Any]:
     """Return new parameters to add to a command. Their values go to `GlobalOptions`, not to the command's function."""
     formats = "table, wide, json or name; for task list also csv."
     declared = {

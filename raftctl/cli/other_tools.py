@@ -48,7 +48,7 @@ _EXAMPLES = {
 _BY_WORDS = {words: example for row, example in _EXAMPLES.items() for words in row.split(", ")}
 
 
-def example_for(words: Sequence[str]) -> str:
+def find_equivalent(words: Sequence[str]) -> str:
     """Return the example for the longest beginning of these words that is in the table; empty if there is none."""
     own = words[1:] if words and words[0] in _TOOLS else words
     return next(filter(None, (_BY_WORDS.get(" ".join(own[:length])) for length in (3, 2, 1))), "")

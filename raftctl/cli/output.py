@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import typer
 
-from raftctl.base.text import printable, to_json
+from raftctl.base.text import sanitize, to_json
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.errors import CliError, UsageError
 
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 
-ENDLESS = 10_000  # the line width if stdout is a file or a pipe, in columns: so large that no text is cut
+UNLIMITED_WIDTH = (
+    10_000  # the line width if stdout is a file or a pipe, in columns: so large that no text is cut
+)
 
 
 def emit(
@@ -70,19 +72,19 @@ def emit(
         raise CliError(f"{done}, but this message could not be written to standard output: {why}") from error
 
 
-def one_or_all(values: list[Any]) -> Any:
+def unwrap_single(values: list[Any]) -> Any:
     """Return the list, or its only value. So ``-o json`` prints one task as an object, and several as a list."""
     return values[0] if len(values) == 1 else values
 
 
 def _show_drawn(drawn: RenderableType | str) -> None:
     if not isinstance(drawn, str):
-        console().print(drawn, crop=False)
+        make_console().print(drawn, crop=False)
     elif drawn:
         show(drawn)
 
 
-def check_lines(options: GlobalOptions) -> None:
+def require_streamable(options: GlobalOptions) -> None:
     """Raise UsageError if the format cannot be printed line by line."""
     if options.format is OutputFormat.NAME:
         raise UsageError(
@@ -90,7 +92,7 @@ def check_lines(options: GlobalOptions) -> None:
         )
 
 
-def json_line(value: Any) -> None:
+def write_json_line(value: Any) -> None:
     """Print one value as a line of JSON, without buffering."""
     write_data(to_json(value, compact=True) + "\n")
     sys.stdout.flush()
@@ -128,7 +130,7 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
         left = left[written or 0 :]
 
 
-def say(options: GlobalOptions, text: str) -> None:
+def notify(options: GlobalOptions, text: str) -> None:
     """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
     if not options.quiet:
         print_error(options.with_cluster_option(text))
@@ -151,10 +153,10 @@ def print_error(text: str, *, title: str = "") -> None:
 
 def _lines(text: str) -> str:
     """Return the text with all control characters escaped, except line breaks."""
-    return "\n".join(map(printable, text.split("\n")))
+    return "\n".join(map(sanitize, text.split("\n")))
 
 
-def drop_unwritten() -> None:
+def flush_or_discard() -> None:
     """Discard output that could not be written. Otherwise Python would try again at exit, and print an error."""
     for stream in (sys.stdout, sys.stderr):
         try:
@@ -191,7 +193,7 @@ class _ProgressLine:
 
         self._live = Live(
             drawn,
-            console=console(stderr=True),
+            console=make_console(stderr=True),
             refresh_per_second=_REDRAWS,
             transient=True,
             redirect_stdout=False,  # not needed, because all functions that print remove this line first
@@ -251,7 +253,7 @@ def live_line(options: GlobalOptions) -> Iterator[Callable[[RenderableType], Non
         _progress_line.remove()
 
 
-def console(*, stderr: bool = False) -> Console:
+def make_console(*, stderr: bool = False) -> Console:
     """Return the rich console for stdout (or stderr). Its width is that of the terminal, or COLUMNS, or unlimited."""
     from raftctl.views.style import SafeConsole
 
@@ -259,16 +261,16 @@ def console(*, stderr: bool = False) -> Console:
     return SafeConsole(file=stream, width=None if stream.isatty() else _width_of_pipe())
 
 
-def width_for_lines() -> int:
+def stdout_width() -> int:
     """Return how many columns a line on stdout can have."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else _width_of_pipe()
 
 
 def _width_of_pipe() -> int:
     wanted = os.environ.get("COLUMNS", "")
-    return min(max(int(wanted), 40), ENDLESS) if wanted.isdecimal() else ENDLESS
+    return min(max(int(wanted), 40), UNLIMITED_WIDTH) if wanted.isdecimal() else UNLIMITED_WIDTH
 
 
-def interactive() -> bool:
+def is_interactive() -> bool:
     """Whether stdout is a terminal that can be redrawn."""
     return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"

@@ -17,14 +17,14 @@ def is_assignment(word: str) -> bool:
     return _ASSIGNMENT.match(word) is not None
 
 
-def has_several_words(word: str) -> bool:
+def looks_unsplit(word: str) -> bool:
     """Return whether one argument contains blanks, and is not the name of a file."""
     return any(map(str.isspace, word)) and not os.path.exists(word)
 
 
 def is_command_line(word: str) -> bool:
     """Return whether a word is a program with its arguments, because the user has put all of it into quotes."""
-    return has_several_words(word) and bool(as_program([word]))
+    return looks_unsplit(word) and bool(guess_argv([word]))
 
 
 def is_script(kind: str, *args: str) -> bool:
@@ -32,7 +32,7 @@ def is_script(kind: str, *args: str) -> bool:
     return kind == "python" and any(word.endswith(".py") for word in args[args[:1] == ("--",) :][:1])
 
 
-def as_program(words: Sequence[str]) -> list[str]:
+def guess_argv(words: Sequence[str]) -> list[str]:
     """Return what to type after ``raftctl run``: ``python train.py`` for ``train.py``, or for both in quotes.
 
     Return an empty list if this machine has no such program.
@@ -45,7 +45,7 @@ def as_program(words: Sequence[str]) -> list[str]:
             split = shlex.split(first)
         except ValueError:  # a quote is missing
             return []
-        return [] if split == [first] else as_program([*split, *arguments])  # a no-break space does not split
+        return [] if split == [first] else guess_argv([*split, *arguments])  # a no-break space does not split
     if first.endswith(".py"):
         return ["python", first, *arguments]
     if first and shutil.which(first):

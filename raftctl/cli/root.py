@@ -16,7 +16,7 @@ import typer.main
 
 import raftctl
 from raftctl.cli import output
-from raftctl.cli.options import global_parameters
+from raftctl.cli.options import build_global_parameters
 
 
 class CommandEntry(NamedTuple):
@@ -83,9 +83,9 @@ _MORE = {
 }
 """The commands of which ``raftctl --help`` shows only the names."""
 
-WORDS = {name: word for section in (*_DESCRIBED.values(), _MORE) for name, word in section.items()}
+COMMANDS = {name: word for section in (*_DESCRIBED.values(), _MORE) for name, word in section.items()}
 
-SHORT_FORMS = {
+ALIASES = {
     "up": ("cluster", "up"),
     "watch": ("status", "--watch"),
     "top": ("status", "--watch"),
@@ -120,9 +120,9 @@ def _with_global_options(command: Any, parameters: Sequence[Any]) -> Any:
     return command
 
 
-def load(name: str) -> Any:
+def load_command(name: str) -> Any:
     """Import and return a top-level command or group."""
-    word = WORDS[name]
+    word = COMMANDS[name]
     module = importlib.import_module(f"raftctl.commands.{word.module}")
     command: Any = typer.main.get_command(module.app.typer)
     return command if word.command is None else command.commands[word.command]
@@ -131,26 +131,26 @@ def load(name: str) -> Any:
 @cache
 def _full_command(name: str) -> Any:
     """Return a top-level command or group with the global options."""
-    parameters = global_parameters()
+    parameters = build_global_parameters()
     for parameter in parameters:
         parameter.hidden = True  # only `raftctl --help` lists these options; other help texts refer to it
-    return _with_global_options(load(name), parameters)
+    return _with_global_options(load_command(name), parameters)
 
 
 class _Root(typer.core.TyperGroup):
-    """The root group: it lists the commands in `WORDS`, and imports a command's module when the command is used."""
+    """The root group: it lists the commands in `COMMANDS`, and imports a command's module when the command is used."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return list(WORDS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        return _full_command(cmd_name) if cmd_name in WORDS else None
+        return _full_command(cmd_name) if cmd_name in COMMANDS else None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Replace a short form by the whole command, so that help and errors show it."""
         if args[0] == "submit" and args[2:] in (["--help"], ["-h"]) and not args[1].startswith("-"):
             args = ["kinds", args[1]]  # the help of a kind of task
-        return super().resolve_command(ctx, [*SHORT_FORMS.get(args[0], args[:1]), *args[1:]])
+        return super().resolve_command(ctx, [*ALIASES.get(args[0], args[:1]), *args[1:]])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the commands before the global options, and leave out ``--help`` and ``--version``."""
@@ -160,14 +160,14 @@ class _Root(typer.core.TyperGroup):
         with formatter.section("More, each with its own --help"):
             formatter.write_text(", ".join(_MORE))
         with formatter.section("Options of all commands"):
-            formatter.write_dl([parameter.get_help_record(ctx) for parameter in global_parameters()])
+            formatter.write_dl([parameter.get_help_record(ctx) for parameter in build_global_parameters()])
 
 
 @cache
-def command() -> Any:
+def get_root() -> Any:
     """Return the root command."""
     root: Any = typer.main.get_command(app)
-    root.params.extend(global_parameters())
+    root.params.extend(build_global_parameters())
     root.context_settings = {"help_option_names": ["-h", "--help"]}
     return root
 

@@ -16,9 +16,9 @@ from raftctl.cli import interrupts
 
 T = TypeVar("T")
 
-CHECK_EVERY_S = 0.5
+STDOUT_POLL_INTERVAL_S = 0.5
 
-CLEANUP_S = 2.0
+CLEANUP_TIMEOUT_S = 2.0
 """If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
 
 
@@ -40,7 +40,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
             main.get_loop().call_soon_threadsafe(lambda: None)  # wake the loop
 
     runner = asyncio.Runner()
-    with interrupts.calling(interrupt), runner:
+    with interrupts.handle_with(interrupt), runner:
         loop = runner.get_loop()
         main = loop.create_task(coroutine)
         if presses:
@@ -54,7 +54,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         except KeyboardInterrupt:
             # A second Ctrl-C can interrupt asyncio while it wakes a task. The runner would wait for this task forever.
             if asyncio.all_tasks(loop):
-                loop.call_later(CLEANUP_S, signal.default_int_handler, signal.SIGINT, None)
+                loop.call_later(CLEANUP_TIMEOUT_S, signal.default_int_handler, signal.SIGINT, None)
             raise
     if presses and not main.cancelling():  # Ctrl-C came after the coroutine had ended
         raise KeyboardInterrupt
@@ -79,7 +79,7 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 
 
 @asynccontextmanager
-async def alongside(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def background_task(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run a coroutine until the block ends. If it fails, interrupt the block and raise its error."""
     async with task_group() as group:
         task = group.create_task(coroutine)
@@ -93,7 +93,7 @@ def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
     ``raftctl logs -f t1 | head -1`` needs this, because ``head`` ends after one line. Without the check, the command
     would notice that only when the task prints its next line.
     """
-    return alongside(_wait_until_stdout_closes())
+    return background_task(_wait_until_stdout_closes())
 
 
 async def _wait_until_stdout_closes() -> None:
@@ -105,11 +105,11 @@ async def _wait_until_stdout_closes() -> None:
     while True:
         if stdout.poll(0):
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
-        await asyncio.sleep(CHECK_EVERY_S)
+        await asyncio.sleep(STDOUT_POLL_INTERVAL_S)
 
 
 @contextmanager
-def caught_signals() -> Iterator[asyncio.Queue[int]]:
+def capture_signals() -> Iterator[asyncio.Queue[int]]:
     """Collect the signals that would end this process. Those that are ignored, for example by nohup, stay ignored."""
     loop, signals = asyncio.get_running_loop(), asyncio.Queue[int]()
     caught = {

@@ -29,24 +29,24 @@ async def resolve_ids(
     )
 
 
-async def newest_named(
+async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, words: Iterable[str], **how: bool
 ) -> list[str]:
     """Do the same as `resolve_ids`, but take only the newest task or job of each name, and print a note about others."""
     found = await selectors.find(client, words, **how)
-    note_meanings(options, found, only_newest=True)
+    warn_ambiguous(options, found, only_newest=True)
     return list(dict.fromkeys(one.newest for one in found))
 
 
-def note_meanings(
+def warn_ambiguous(
     options: GlobalOptions, found: Iterable[selectors.Resolution], *, only_newest: bool = False
 ) -> None:
     """Print a note for each name that may not mean what the user expects."""
     for one in found:
         if one.age:
-            output.say(options, f"note: {one.name} means {one.newest}, which ended {one.age}")
+            output.notify(options, f"note: {one.name} means {one.newest}, which ended {one.age}")
         if only_newest and one.left_out:
-            output.say(options, f"note: {one.left_out}")
+            output.notify(options, f"note: {one.left_out}")
 
 
 async def _convert(client: AsyncClient, ident: str, want: IdKind, *, stale: bool) -> Iterable[str]:

@@ -1,6 +1,6 @@
 """What was probably meant by a command line that raftctl does not understand.
 
-`correction` is used when typer has refused a command line. It returns commands that can be typed instead. Each of them
+`suggest_correction` is used when typer has refused a command line. It returns commands that can be typed instead. Each of them
 was parsed by `parsing` first. `other_tools` knows the words of other tools: ``get pods``, ``ps -a``.
 """
 
@@ -13,12 +13,12 @@ from difflib import get_close_matches
 from typing import Any
 
 from raftctl.cli import root
-from raftctl.cli.hint_validation import command_line
-from raftctl.cli.other_tools import example_for
-from raftctl.cli.programs import as_program, has_several_words, is_assignment
+from raftctl.cli.hint_validation import format_command
+from raftctl.cli.other_tools import find_equivalent
+from raftctl.cli.programs import guess_argv, is_assignment, looks_unsplit
 from raftctl.discovery.cluster_files import cluster_names
 
-NOUNS = ("task", "job", "node", "cluster", "blob")
+RESOURCES = ("task", "job", "node", "cluster", "blob")
 
 _SYNONYMS = {
     "up": ("create", "new", "init"),
@@ -45,7 +45,7 @@ _EXAMPLE = r"(?m)^ +(raftctl .*?)(?: {2,}.*)?$"
 _IDS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"}
 
 
-def correction(message: str, context: Any, words: Sequence[str]) -> str:
+def suggest_correction(message: str, context: Any, words: Sequence[str]) -> str:
     """Return the commands to suggest; empty if there is no better one than ``--help``.
 
     Args:
@@ -53,13 +53,13 @@ def correction(message: str, context: Any, words: Sequence[str]) -> str:
         context: typer's context of the command or group that refused the words.
         words: everything that was typed after ``raftctl``.
     """
-    _, typed = _split_options(words, root.command())
+    _, typed = _split_options(words, root.get_root())
     unknown = re.search(_UNKNOWN_OPTION, message)
     group = context.command_path.split()[1:]
-    if example := (unknown and example_for([*group, unknown[1]])) or example_for(typed):
+    if example := (unknown and find_equivalent([*group, unknown[1]])) or find_equivalent(typed):
         return example
-    lines = [line for meant in _meant(message, context, words) if (line := command_line(meant))]
-    if not lines and "missing argument 'ID" in message and (line := command_line([*words, "last"])):
+    lines = [line for meant in _meant(message, context, words) if (line := format_command(meant))]
+    if not lines and "missing argument 'ID" in message and (line := format_command([*words, "last"])):
         return line
     if not lines and "missing argument" in message.lower():
         return shown[1] if (shown := re.search(_EXAMPLE, context.command.help or "")) else ""
@@ -79,16 +79,16 @@ def _meant(message: str, context: Any, words: Sequence[str]) -> list[list[str]]:
     return []
 
 
-def as_run(words: Sequence[str]) -> str:
+def suggest_run(words: Sequence[str]) -> str:
     """Return the ``run`` that was meant by ``submit PROGRAM``, or by ``run NAME=VALUE PROGRAM``; empty if none.
 
     Args:
         words: everything that was typed after ``raftctl``.
     """
-    before, (name, *rest) = _split_options(words, root.command())
-    command = root.command().get_command(None, "submit" if name == "submit" else "run")
+    before, (name, *rest) = _split_options(words, root.get_root())
+    command = root.get_root().get_command(None, "submit" if name == "submit" else "run")
     if name == "submit":
-        rest = with_separator(rest, options_of(command))
+        rest = insert_separator(rest, list_options(command))
     options, program = _split_options(rest, command)
     modes: list[list[str]] = [[]]
     if name == "submit":
@@ -97,17 +97,17 @@ def as_run(words: Sequence[str]) -> str:
         own = [word for word in options if word not in ("--wait", "--follow")]
         if own == options:  # like this `submit`, `run -d` does not wait
             # But a user who types only `submit echo hello` wants to see the output.
-            modes = [["-d"]] if own or kind == "shell" or has_several_words(kind) else [[], ["-d"]]
+            modes = [["-d"]] if own or kind == "shell" or looks_unsplit(kind) else [[], ["-d"]]
         options = own
     while program and is_assignment(program[0]):
         options += ["--env", program.pop(0)]
     lines = (
-        command_line([*before, "run", *mode, *options, *(as_program(program) or program)]) for mode in modes
+        format_command([*before, "run", *mode, *options, *(guess_argv(program) or program)]) for mode in modes
     )
     return next(filter(None, lines), "") if program else ""
 
 
-def options_of(command: Any) -> dict[str, bool]:
+def list_options(command: Any) -> dict[str, bool]:
     """Return the options of a command, and whether each takes a value."""
     return {
         name: not parameter.is_flag
@@ -119,14 +119,14 @@ def options_of(command: Any) -> dict[str, bool]:
 
 def _split_options(words: Sequence[str], command: Any) -> tuple[list[str], list[str]]:
     """Return the options of `command` at the beginning of these words, and the other words."""
-    takes_value = options_of(command)
+    takes_value = list_options(command)
     at = 0
     while at < len(words) and words[at].startswith("-"):
         at += 2 if takes_value.get(words[at]) else 1
     return [word for word in words[:at] if word != "--"], list(words[at:])
 
 
-def with_separator(words: Sequence[str], options: Mapping[str, bool]) -> list[str]:
+def insert_separator(words: Sequence[str], options: Mapping[str, bool]) -> list[str]:
     """Put ``--`` between KIND and its arguments. Then unknown options are passed to the task as arguments.
 
     Args:
@@ -171,23 +171,27 @@ def _of_group(group: str, typed: str, rest: list[str]) -> list[list[str]]:
 
 def _of_root(typed: str, rest: list[str]) -> list[list[str]]:
     """Return the command lines that may have been meant, if ``raftctl`` has no command with the name `typed`."""
-    if (noun := typed.removesuffix("s")) in NOUNS:  # nodes
+    if (noun := typed.removesuffix("s")) in RESOURCES:  # nodes
         return [[noun, "list", *rest]]
-    if rest and (noun := rest[0].removesuffix("s")) in NOUNS and (meant := _of_group(noun, typed, rest[1:])):
+    if (
+        rest
+        and (noun := rest[0].removesuffix("s")) in RESOURCES
+        and (meant := _of_group(noun, typed, rest[1:]))
+    ):
         return meant  # describe node n1
     if rest and (noun := _noun_of(rest[0])) and (meant := _of_group(noun, typed, rest)):
         return meant  # stop t3
     if groups := [
-        name for name in root.WORDS if typed in _commands_of(name) and not root.WORDS[name].command
+        name for name in root.COMMANDS if typed in _commands_of(name) and not root.COMMANDS[name].command
     ]:
         return [[name, typed, *rest] for name in groups]
-    if close := _mistyped(typed, root.WORDS):
+    if close := _mistyped(typed, root.COMMANDS):
         return [[*close, *rest]]
-    return [["run", *program]] if (program := as_program([typed, *rest])) else []
+    return [["run", *program]] if (program := guess_argv([typed, *rest])) else []
 
 
 def _commands_of(group: str) -> list[str]:
-    return list(getattr(root.load(group), "commands", ()))
+    return list(getattr(root.load_command(group), "commands", ()))
 
 
 def _mistyped(typed: str, names: Collection[str]) -> list[str]:
@@ -203,7 +207,7 @@ def _noun_of(word: str) -> str:
 
 def _options_last(words: Sequence[str]) -> list[list[str]]:
     """Return the command line with the options after the command: ``-n 5 cluster up`` becomes ``cluster up -n 5``."""
-    start = next((at for at, word in enumerate(words) if word in root.WORDS), 0)
+    start = next((at for at, word in enumerate(words) if word in root.COMMANDS), 0)
     return [[*words[start:], *words[:start]]] if start else []
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
 
-from raftctl.base.arguments import checked_methods
+from raftctl.base.arguments import validate_methods
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
 from raftctl.client.blobs.backups import SILENCE_S, write_backup
@@ -18,7 +18,7 @@ from raftd.pb import admin_pb2 as admin
 from raftd.scheduler.state.resources import check_labels
 
 
-@checked_methods()
+@validate_methods()
 class Administration:
     """The methods for operators. A client has them as ``client.admin``.
 

@@ -16,7 +16,7 @@ from typing import Any, Never, Self, TypeVar
 
 from msgspec.structs import replace
 
-from raftctl.base.arguments import checked, checked_methods
+from raftctl.base.arguments import validate_call, validate_methods
 from raftctl.base.identifiers import is_job
 from raftctl.client import errors, wire
 from raftctl.client import models as m
@@ -56,7 +56,7 @@ MAX_CONCURRENT_READS = 16
 PURGE_BATCH_SIZE = 2_000  # how many records one request deletes at most
 
 
-@checked_methods(but="submit")  # it is called most often, and has its own check
+@validate_methods(exclude="submit")  # it is called most often, and has its own check
 class AsyncClient(Caller, FileTransfers):
     """A client of one cluster, for programs with an event loop.
 
@@ -67,7 +67,7 @@ class AsyncClient(Caller, FileTransfers):
     It has the methods of `Client`, as coroutines and asynchronous generators.
     """
 
-    @checked
+    @validate_call
     def __init__(
         self,
         cluster: str | Endpoints | None = None,
@@ -110,7 +110,7 @@ class AsyncClient(Caller, FileTransfers):
     def _save_last(self) -> None:
         if self._calls.latest != self._noted:
             self._noted = self._calls.latest
-            last.note(self.place, *self._noted)
+            last.save_submission(self.place, *self._noted)
 
     def _note(self, accepted: m.Accepted) -> m.Accepted:
         """Note what was submitted last: the first submission at once, the others when the client is closed."""
@@ -121,7 +121,7 @@ class AsyncClient(Caller, FileTransfers):
         )
         if self._noted == ("", ""):
             self._noted = latest
-            last.note(self.place, *latest)
+            last.save_submission(self.place, *latest)
         return accepted
 
     # --- submit and cancel --------------------------------------------------------------------------------------------

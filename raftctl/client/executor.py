@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 
-from raftctl.base.arguments import checked
+from raftctl.base.arguments import validate_call
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future
@@ -37,7 +37,7 @@ from raftd.tasks.surroundings import SETUP_FAILED
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
 else:
-    BaseContext = Any  # for `checked`; multiprocessing is slow to import
+    BaseContext = Any  # for `validate_call`; multiprocessing is slow to import
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -99,7 +99,7 @@ class RaftExecutor(concurrent.futures.Executor):
     cancels them. If the process is killed, its calls continue, unless `cancel_on_disconnect` is set.
     """
 
-    @checked
+    @validate_call
     def __init__(
         self,
         max_workers: int | None = None,

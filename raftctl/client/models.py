@@ -14,8 +14,8 @@ from typing import Any
 from msgspec import field
 from msgspec.structs import astuple, force_setattr
 
-from raftctl.base.arguments import Takes, convert_fields, converted
-from raftctl.base.record import Answer, Record
+from raftctl.base.arguments import Coerced, coerce_argument, coerce_fields
+from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.scheduler.state.model import (
     MAX_REUSED,
@@ -37,7 +37,7 @@ __all__ = [
 
 ArrayRange = ArraySpec
 
-# Type checkers accept only Any as the default of a field with `Takes`.
+# Type checkers accept only Any as the default of a field with `Coerced`.
 _EMPTY: Any = ()
 _NONE: Any = None
 
@@ -99,7 +99,7 @@ class Dependency(Record):
     condition: Condition = Condition.OK
 
     def __post_init__(self) -> None:
-        convert_fields(self)
+        coerce_fields(self)
 
 
 class Submission(Record):
@@ -157,7 +157,7 @@ class Submission(Record):
     """
 
     kind: str
-    args: Takes[tuple[str, ...], Iterable[str | PathLike[str]]] = _EMPTY
+    args: Coerced[tuple[str, ...], Iterable[str | PathLike[str]]] = _EMPTY
     payload: bytes = b""
     env: Mapping[str, str] = field(default_factory=dict)
     name: str = ""
@@ -167,19 +167,19 @@ class Submission(Record):
     run_timeout_ms: int = 0
     queue_timeout_ms: int = 0
     delay_ms: int = 0
-    after: Takes[tuple[Dependency, ...], Dependency | Iterable[Dependency | str]] = _EMPTY
+    after: Coerced[tuple[Dependency, ...], Dependency | Iterable[Dependency | str]] = _EMPTY
     require: Mapping[str, str] = field(default_factory=dict)
     slots: int = 1
-    array: Takes[ArrayRange | None, range] = _NONE
+    array: Coerced[ArrayRange | None, range] = _NONE
     request_id: str = ""
     owner: str = field(default_factory=current_user)
     files: Mapping[str, str] = field(default_factory=dict)
     client: str = ""
-    outputs: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
+    outputs: Coerced[tuple[str, ...], Iterable[str]] = _EMPTY
     cwd: str = ""
-    inherit_env: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
+    inherit_env: Coerced[tuple[str, ...], Iterable[str]] = _EMPTY
     complete_output: bool = False
-    inputs: Takes[tuple[str, ...], Iterable[str]] = _EMPTY
+    inputs: Coerced[tuple[str, ...], Iterable[str]] = _EMPTY
     cpus: int = 0
     mem: str = ""
     gpus: float = 0.0
@@ -207,9 +207,9 @@ class Submission(Record):
             raise TypeError(f"Submission: args must be a list of arguments, not one text; try: {meant}")
         if isinstance(array, range):
             force_setattr(self, "array", ArrayRange.of(array))
-        after = converted("Submission", "after", self.after, Iterable[Dependency | str])
+        after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | str])
         force_setattr(self, "after", [_dependency(one) if isinstance(one, str) else one for one in after])
-        convert_fields(self)
+        coerce_fields(self)
         _usual_types.add(tuple(map(type, astuple(self))))
 
 
@@ -221,7 +221,7 @@ _usual_types: set[tuple[type, ...]] = set()
 
 def _dependency(text: str) -> Dependency:
     ident, _, condition = text.partition(":")
-    return Dependency(ident, converted("Submission", "after", condition or "ok", Condition))
+    return Dependency(ident, coerce_argument("Submission", "after", condition or "ok", Condition))
 
 
 class Needs(Record):
@@ -239,7 +239,7 @@ class GraphEdge(Record):
     condition: Condition = Condition.OK
 
     def __post_init__(self) -> None:
-        convert_fields(self)
+        coerce_fields(self)
 
 
 class GraphTask(Record):
@@ -251,22 +251,22 @@ class GraphTask(Record):
     """
 
     submission: Submission
-    after: Takes[tuple[GraphEdge, ...], Iterable[GraphEdge]] = _EMPTY
+    after: Coerced[tuple[GraphEdge, ...], Iterable[GraphEdge]] = _EMPTY
 
     def __post_init__(self) -> None:
-        convert_fields(self)
+        coerce_fields(self)
 
 
 class Graph(Record):
     """Tasks that depend on each other: one job, accepted as a whole or not at all."""
 
-    tasks: Takes[tuple[GraphTask, ...], Iterable[GraphTask]]
+    tasks: Coerced[tuple[GraphTask, ...], Iterable[GraphTask]]
     name: str = ""
     max_failures: int = 0  # 0: no limit
     request_id: str = ""
 
     def __post_init__(self) -> None:
-        convert_fields(self)
+        coerce_fields(self)
 
 
 class Accepted(Record):
@@ -405,7 +405,7 @@ class Schedule(Record):
     last_run_by_hand: bool = False
 
 
-class Task(Answer):
+class Task(ReadResult):
     """A task as the cluster records it. `Submission` explains the fields that both have.
 
     Attributes:
@@ -489,7 +489,7 @@ class Task(Answer):
         return self.attempts[-1] if self.attempts else None
 
 
-class Job(Answer):
+class Job(ReadResult):
     """A group of tasks that were submitted together, with the number of tasks in each state.
 
     The numbers include the earlier tasks that it reuses, and each task is replaced by its newest retry.

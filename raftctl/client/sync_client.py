@@ -12,7 +12,7 @@ import re
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from raftctl.base.arguments import checked
+from raftctl.base.arguments import validate_call
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.caller import Caller
@@ -117,7 +117,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     `timeout_s` seconds, and then raises a `RaftdError`.
     """
 
-    @checked
+    @validate_call
     def __init__(
         self,
         cluster: str | Endpoints | None = None,
@@ -225,7 +225,7 @@ class Client(Caller, _Blocking[AsyncClient]):
     upload_project = _waiting(AsyncClient.upload_project)
     download_files = _waiting(AsyncClient.download_files)
 
-    @checked
+    @validate_call
     def gather(
         self,
         futures: Iterable[Future[Any]],

@@ -11,7 +11,7 @@ import reprlib
 
 from msgspec.structs import fields, replace
 
-from raftctl.base.arguments import converted
+from raftctl.base.arguments import coerce_argument
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
@@ -179,7 +179,7 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
 
 def state_to_wire(state: m.TaskState | str) -> pb.TaskState.ValueType:
     """Return the number that messages use for a state."""
-    return pb.TaskState.Value(f"TASK_STATE_{converted('tasks', 'states', state, m.TaskState).name}")
+    return pb.TaskState.Value(f"TASK_STATE_{coerce_argument('tasks', 'states', state, m.TaskState).name}")
 
 
 def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:

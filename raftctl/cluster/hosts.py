@@ -148,10 +148,10 @@ class SshBackend:
         processes, identity, stderr, log, error, keys = (await self._run(name, _LOOK)).split("\0", 5)
         if words := processes.split():
             state = ProcessState.PAUSED if words[1].startswith("T") else ProcessState.RUNNING
-            directory.seen[name] = NodeStatus(state, str(state), int(words[0]))
+            directory.remote_status[name] = NodeStatus(state, str(state), int(words[0]))
         else:
             is_lost = directory.has_store(name) and not identity
-            directory.seen[name] = NodeStatus(ProcessState.GONE, NO_FILES if is_lost else "down")
+            directory.remote_status[name] = NodeStatus(ProcessState.GONE, NO_FILES if is_lost else "down")
         directory.stderr(name).write_text(stderr)
         directory.log(name).write_text(log)
         directory.error_file(name).write_text(error)
@@ -196,7 +196,7 @@ class SshBackend:
 
     async def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
         directory, name, options = self._directory, node.name, record.options
-        if directory.status(name).word == NO_FILES and not node.worker:  # see LocalBackend._spawn
+        if directory.status(name).label == NO_FILES and not node.worker:  # see LocalBackend._spawn
             problem = f"{name} cannot be started: its data directory on {node.ssh} is missing or empty"
             try_ = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
             raise StartFailed(name, problem, (), try_, Remedy.REPLACE)
@@ -311,7 +311,7 @@ class SshBackend:
             try:
                 await work(name)
             except ssh.HostError as error:
-                self._directory.seen[name] = NodeStatus(ProcessState.UNKNOWN, "unreachable")
+                self._directory.remote_status[name] = NodeStatus(ProcessState.UNKNOWN, "unreachable")
                 return HostFailed(name, f"{name}: {error.message}", (), error.try_)
             except StartFailed as failure:
                 return failure

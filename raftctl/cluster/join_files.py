@@ -20,7 +20,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.errors import CliError, naming_file
+from raftctl.errors import CliError, attach_filename
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -66,7 +66,7 @@ def prepare(
     }
     check_overwrite(files, force=force)
     for path, content in files.items():
-        with naming_file(path):
+        with attach_filename(path):
             join_file.write(path, content, replace=force)
     return files
 
@@ -122,9 +122,9 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
 
 
 def _members(record: ClusterRecord) -> tuple[str, ...]:
-    return tuple(node.word for node in record.possible_members)
+    return tuple(node.peer_spec for node in record.possible_members)
 
 
 def _write(path: Path, content: JoinFile) -> None:
-    with naming_file(path):
+    with attach_filename(path):
         join_file.write(path, content, replace=True)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.base.durations import format_duration, iso
+from raftctl.base.durations import format_duration, format_iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
@@ -36,14 +36,14 @@ from raftctl.cluster.start_errors import (
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.discovery.locks import Busy, exclusive
+from raftctl.discovery.locks import LockTimeout, lock_cluster
 from raftctl.discovery.process import (
     ProcessState,
 )
-from raftctl.discovery.target import NAME
-from raftctl.errors import CliError, UsageError, reported_error_try
+from raftctl.discovery.target import NAME_PATTERN
+from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.errors import ExitCode, RaftdError
 
 TIMEOUT_S = 60.0
@@ -88,7 +88,7 @@ class Launcher:
         """
         async with self._locked():
             record = self.directory.read()
-            if record is not None and record.complete and (not record.on_hosts or self.directory.on_hosts()):
+            if record is not None and record.complete and (not record.uses_ssh or self.directory.ssh_nodes()):
                 request.check_matches(record)
                 return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
             attempt = 1
@@ -97,7 +97,7 @@ class Launcher:
                 try:
                     return await self._create(request, wait=wait)
                 except BaseException as failure:
-                    if self.directory.on_hosts():
+                    if self.directory.ssh_nodes():
                         raise
                     port_lost = isinstance(failure, StartFailed) and self._has_lost_port(failure.node)
                     await self._delete(self.directory.read())
@@ -145,7 +145,7 @@ class Launcher:
                 directory.path, directory.name, addresses, options.allow, backup, names=names
             )
             store_ids = {file.name: f"{file.store_id:016x}" for file in files.values()}
-            cluster_id, now = next(iter(files.values())).cluster_id, iso(1000 * time.time())
+            cluster_id, now = next(iter(files.values())).cluster_id, format_iso(1000 * time.time())
             record = ClusterRecord(
                 directory.name, cluster_id, now, options, nodes=(), complete=bool(request.hosts)
             )
@@ -156,7 +156,7 @@ class Launcher:
 
     def _has_lost_port(self, name: str) -> bool:
         """Return whether another program has taken the port of a new node, after it was chosen."""
-        if (record := self.directory.read()) is None or record.on_hosts or self.directory.running(name):
+        if (record := self.directory.read()) is None or record.uses_ssh or self.directory.live_process(name):
             return False
         return ports.find_port_conflict(record.node(name).port) is not None
 
@@ -180,19 +180,19 @@ class Launcher:
             return await self._start(self.directory.require(), names, Stage.SERVING)
 
     async def _start(self, record: ClusterRecord, names: Sequence[str], until: Stage) -> StartResult:
-        record.check_names(names)
+        record.require_nodes(names)
         with self._machines(record) as machines:
             unusable = await machines.look(names, to_start=True)
             paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
             if resumed := await machines.signal(paused, signal.SIGCONT):
                 self.note(f"resumed {', '.join(resumed)}")
-            if record.complete and not record.on_hosts:
+            if record.complete and not record.uses_ssh:
                 record = await self._with_free_ports(record, names)
             starting = Startup(
                 self.directory, record, machines, Poller(self.timeout_s, self.progress), self.moved
             )
             outcome = await starting.run(names, until, resumed, unusable)
-            if record.on_hosts:  # new nodes have data directories now
+            if record.uses_ssh:  # new nodes have data directories now
                 await machines.look(
                     [name for name in names if self.directory.state(name) is ProcessState.RUNNING]
                 )
@@ -208,7 +208,7 @@ class Launcher:
 
         async def lacks() -> str:
             nonlocal lost
-            down = [record.node(name) for name in names if self.directory.running(name) is None]
+            down = [record.node(name) for name in names if self.directory.live_process(name) is None]
             lost = {node: taken for node in down if (taken := ports.find_port_conflict(node.port))}
             return "waiting for ports" if lost else ""
 
@@ -269,7 +269,7 @@ class Launcher:
 
     async def look(self) -> None:
         """If the nodes run on hosts, ask these, so that `directory` knows their states and has their present keys."""
-        if names := self.directory.on_hosts():
+        if names := self.directory.ssh_nodes():
             with self._machines(self.directory.read()) as machines:
                 await machines.look(names)
 
@@ -283,7 +283,7 @@ class Launcher:
             CliError: a node cannot be paused or resumed, because it is down (exit code 4).
         """
         record = self.directory.require()
-        record.check_names(names)
+        record.require_nodes(names)
         with self._machines(record) as machines:
             if failures := await machines.look(names):
                 raise HostsFailed("no signal was sent", failures)
@@ -304,8 +304,8 @@ class Launcher:
             HostsFailed: a host cannot be reached. If all nodes were to stop, the others have stopped; otherwise none.
         """
         async with self._locked():
-            record = self.directory.require(may_be_old=names is None)
-            record.check_names(names or ())
+            record = self.directory.require(allow_legacy=names is None)
+            record.require_nodes(names or ())
             with self._machines(record) as machines:
                 if names is None:
                     return await self._stop_all(machines, record.names)
@@ -358,7 +358,7 @@ class Launcher:
         """Stop the cluster and delete its files. Return False if there was no such cluster.
 
         Raises:
-            BrokenState: its files are damaged, and `purge` is False.
+            CorruptState: its files are damaged, and `purge` is False.
             HostsFailed: a host cannot be reached. The other nodes have stopped. With `purge`, all else is deleted.
         """
         if not self.directory.exists():
@@ -366,7 +366,7 @@ class Launcher:
         async with self._locked():
             try:
                 record = self.directory.read()
-            except BrokenState:
+            except CorruptState:
                 if not purge:
                     raise
                 record = None
@@ -377,7 +377,7 @@ class Launcher:
         directory = self.directory
         if not directory.exists():
             return
-        names = directory.on_hosts() or directory.processes()
+        names = directory.ssh_nodes() or directory.processes()
         with self._machines(record) as machines:
             try:
                 await self._stop_all(machines, names)
@@ -526,7 +526,7 @@ class Launcher:
 
     def _machines(self, record: ClusterRecord | None) -> closing[Backend]:
         """Return the machines of the cluster, for a ``with`` block. `record` is None if it is damaged."""
-        if self.directory.on_hosts() or (record is not None and record.on_hosts):
+        if self.directory.ssh_nodes() or (record is not None and record.uses_ssh):
             from raftctl.cluster.hosts import SshBackend  # slow to import
 
             return closing(SshBackend(self.directory, record, self.progress))
@@ -539,8 +539,8 @@ class Launcher:
 
         async def lacks() -> str:
             try:
-                held.enter_context(exclusive(name, 0, what))
-            except Busy as busy:
+                held.enter_context(lock_cluster(name, 0, what))
+            except LockTimeout as busy:
                 return busy.message
             return ""
 
@@ -548,7 +548,7 @@ class Launcher:
             try:
                 await Poller(self.timeout_s, self.progress).until(lacks)
             except WaitTimedOut:
-                held.enter_context(exclusive(name, 0, what))  # raises Busy, which names the other command
+                held.enter_context(lock_cluster(name, 0, what))  # raises Busy, which names the other command
             yield
 
 
@@ -557,12 +557,12 @@ def _suggest_repetition(failure: BaseException) -> None:
     if isinstance(failure, NotReady):
         failure.try_ = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
-        failure.try_ = reported_error_try(failure.message) or RETRY_HINT
+        failure.try_ = hint_for_message(failure.message) or RETRY_HINT
 
 
 def _node_on_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecord | None:
     """Return the node for a new host; None if the cluster runs on this machine, or has a node with this name."""
-    if not record.on_hosts or host in record.names:
+    if not record.uses_ssh or host in record.names:
         return None
     from raftctl.cluster.hosts import parse_hosts  # slow to import
 
@@ -590,7 +590,7 @@ def _name_to_add(
         return next(one for one in names if not directory.node(one).exists())
     if name == LEADER:  # in commands, this word means the current leader
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
-    if not record.on_hosts and not re.fullmatch(NAME, name):
+    if not record.uses_ssh and not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(
             f"{name!r} is not a valid node name", "up to 40 lower-case letters, digits and dashes"
         )

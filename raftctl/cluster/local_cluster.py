@@ -9,8 +9,8 @@ from collections.abc import Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftctl.base.arguments import checked
-from raftctl.base.text import count_of
+from raftctl.base.arguments import validate_call
+from raftctl.base.text import pluralize
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
@@ -37,7 +37,7 @@ class LocalCluster:
         name: its name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
     """
 
-    @checked
+    @validate_call
     def __init__(
         self,
         nodes: int = DEFAULT_SIZE,
@@ -84,7 +84,7 @@ class LocalCluster:
             raise error from None
 
     def __repr__(self) -> str:
-        state = count_of(self._size, "node") if self in _open else "deleted"
+        state = pluralize(self._size, "node") if self in _open else "deleted"
         return f"<LocalCluster {self.name!r}: {state}>"
 
     def __enter__(self) -> Self:

@@ -12,17 +12,17 @@ from raftctl.client.routing.polling import Poller
 from raftctl.cluster import resource_split, spawn, start_errors
 from raftctl.cluster.ports import is_listening
 from raftctl.cluster.start_errors import StartFailed
-from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.process import (
     ProcessIdentity,
     ProcessState,
+    find_by_marker,
+    get_state,
     identify,
-    is_ending,
-    marked_with,
+    is_exiting,
     send_signal,
-    state_of,
-    wait_gone,
+    wait_for_exit,
 )
 from raftd.base.config import NODE_STOP_S
 
@@ -97,7 +97,7 @@ class LocalBackend:
 
     async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
         """See `Backend`. Raises CliError if one of the nodes runs on another machine that has the same files."""
-        self._directory.check_here(names)
+        self._directory.require_local(names)
         return ()
 
     async def launch(
@@ -114,8 +114,8 @@ class LocalBackend:
             try:
                 if node.name in self._processes:
                     self._check_runs(node.name)
-                elif (process := self._directory.running(node.name)) is not None:
-                    if is_ending(process):  # it was just killed, and still has its ports and its lock
+                elif (process := self._directory.live_process(node.name)) is not None:
+                    if is_exiting(process):  # it was just killed, and still has its ports and its lock
                         results[node.name] = LaunchStatus.WAITING
                 elif node.worker and len(self._loading) >= MAX_STARTING_WORKERS:
                     results[node.name] = LaunchStatus.WAITING
@@ -137,7 +137,7 @@ class LocalBackend:
         run = spawn.raftd()[
             "run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved
         ]
-        environment = spawn.build_environment(directory.mark(record, name))
+        environment = spawn.build_environment(directory.marker(record, name))
         try:
             process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
             self._processes[name] = process
@@ -155,12 +155,12 @@ class LocalBackend:
         """Raise StartFailed if the process that was started for a node has ended."""
         code = self._processes[name].poll()
         # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
-        if code is not None and self._directory.running(name) is None:
+        if code is not None and self._directory.live_process(name) is None:
             raise start_errors.early_exit_error(self._directory, name, code)
 
     async def signal(self, names: Sequence[str], number: int) -> list[str]:
         """See `Backend`."""
-        running = {name: self._directory.running(name) for name in names}
+        running = {name: self._directory.live_process(name) for name in names}
         changed = {
             name: process for name, process in running.items() if process and send_signal(process, number)
         }
@@ -170,8 +170,10 @@ class LocalBackend:
     async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
         """See `Backend`."""
         directory, record = self._directory, self._record
-        ending = {name: process for name in names if (process := directory.running(name)) is not None}
-        others = [name for name in directory.processes() if name not in ending and directory.running(name)]
+        ending = {name: process for name in names if (process := directory.live_process(name)) is not None}
+        others = [
+            name for name in directory.processes() if name not in ending and directory.live_process(name)
+        ]
         if ending:
             self._progress(f"stopping {', '.join(ending)}")
         for process in ending.values():
@@ -179,10 +181,10 @@ class LocalBackend:
             send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
         await _kill_after(ending.values(), NODE_STOP_S if with_grace else STOP_GRACE_S)
         for name in ending:
-            directory.forget_process(name)
+            directory.remove_pid_file(name)
         if record is not None:
-            marks = [directory.mark(record, name) for name in record.names if name not in others]
-            await _kill_after(marked_with(MARK_VARIABLE, marks), ORPHAN_GRACE_S)
+            marks = [directory.marker(record, name) for name in record.names if name not in others]
+            await _kill_after(find_by_marker(MARKER_VARIABLE, marks), ORPHAN_GRACE_S)
         return list(ending)
 
     async def delete(self, names: Collection[str]) -> None:
@@ -201,7 +203,7 @@ async def _until_state(
     """Wait until each process is in this state or has ended, but at most `timeout_s`."""
 
     async def lacks() -> str:
-        left = [one for one in wait_gone(processes, 0) if state_of(one) is not wanted]
+        left = [one for one in wait_for_exit(processes, 0) if get_state(one) is not wanted]
         return f"{len(left)} processes are left" if left else ""
 
     with suppress(WaitTimedOut):

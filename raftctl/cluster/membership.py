@@ -13,7 +13,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import leading
-from raftctl.discovery.endpoints import start_command
+from raftctl.discovery.endpoints import local_start_hint
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
@@ -263,7 +263,7 @@ async def remove_member(
     name: str,
     *,
     force: bool = False,
-    wake: Callable[[str], str] = start_command,
+    wake: Callable[[str], str] = local_start_hint,
 ) -> Membership:
     """Remove a member, and wait until it may be stopped. Return the remaining members.
 

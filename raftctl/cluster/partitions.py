@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import permutations, product
 
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
-from raftctl.discovery.locks import exclusive
+from raftctl.discovery.locks import lock_cluster
 from raftctl.errors import UsageError
 
 LOCK_TIMEOUT_S = 10.0
@@ -50,14 +50,14 @@ def update_cuts(
     Args:
         clear: remove all earlier cuts first. This also replaces a damaged file.
     """
-    with exclusive(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.cuts_file)):
-        kept = frozenset() if clear else directory.read_cuts().difference(remove)
+    with lock_cluster(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.partitions_file)):
+        kept = frozenset() if clear else directory.read_partitions().difference(remove)
         names = set(directory.require().names)
         cuts = sorted(pair for pair in kept.union(add) if names.issuperset(pair))
         if cuts:
-            replace_file(directory.cuts_file, json.dumps(cuts) + "\n")
+            replace_file(directory.partitions_file, json.dumps(cuts) + "\n")
         else:
-            directory.cuts_file.unlink(missing_ok=True)  # this works on a full disk, too
+            directory.partitions_file.unlink(missing_ok=True)  # this works on a full disk, too
 
 
 def find_exact_groups(cuts: Iterable[Cut], names: Sequence[str]) -> list[list[str]] | None:

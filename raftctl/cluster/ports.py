@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, cluster_names
 from raftctl.discovery.cluster_record import HOST, NodeRecord
-from raftctl.discovery.locks import exclusive
+from raftctl.discovery.locks import lock_cluster
 from raftctl.errors import CliError
 from raftd.base.addresses import MAX_PORT, node_port
 
@@ -44,7 +44,7 @@ def reserve_ports(count: int, timeout_s: float) -> Iterator[tuple[int, ...]]:
     The ``with`` block must write the ports to the record of a cluster. Until the block ends, no other command chooses
     ports. Wait for that command for at most `timeout_s` seconds.
     """
-    with exclusive(".ports", timeout_s, "the list of ports"):
+    with lock_cluster(".ports", timeout_s, "the list of ports"):
         yield find_free_ports(count, _ports_of_clusters())
 
 
@@ -133,7 +133,7 @@ def _ports_of_clusters() -> set[int]:
     for name in cluster_names():
         try:
             record = ClusterDirectory(name).read()
-        except BrokenState:
+        except CorruptState:
             continue
         if record is not None:
             found |= {port for node in record.nodes for port in node_ports(node.port)}

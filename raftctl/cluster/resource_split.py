@@ -7,7 +7,7 @@ what no other node has. If no node runs, the machine is divided anew.
 from collections.abc import Collection, Mapping
 
 from raftctl.base.record import Record
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, write_json
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, write_json
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
@@ -42,18 +42,18 @@ def assign_labels(
     """Give shares to the nodes that are about to start, and return the labels of each node. Hold the cluster's lock.
 
     Raises:
-        BrokenState: the shares of the running nodes cannot be read.
+        CorruptState: the shares of the running nodes cannot be read.
         RaftdError: the settings file has invalid labels.
     """
     # Pass on the labels of the settings file, because `--label` replaces all of them.
     given = read_labels(directory.config_file) if record.options.config is not None else {}
-    down = {name for name in record.names if directory.running(name) is None}
+    down = {name for name in record.names if directory.live_process(name) is None}
     before = None if down == set(record.names) else _read(directory)
     shares = split_resources(
         before or ResourceSplit(_whole(given, directory, record), {}), record, down, starting
     )
     if shares != before:
-        write_json(directory.shares_file, shares)
+        write_json(directory.resource_split_file, shares)
     return {
         name: given | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)}
         for name, share in shares.nodes.items()
@@ -71,7 +71,7 @@ def split_resources(
         is_free = name in down and (name in starting or name in replaced)
         if name in before.nodes and not is_free:
             shares[name] = before.nodes[name]
-        elif record.slots_of(node) and name not in replaced:
+        elif record.slot_count(node) and name not in replaced:
             takers.append(name)
     memory_mib = before.whole.memory_mib - sum(share.memory_mib for share in shares.values())
     gpus = tuple(gpu for gpu in before.whole.gpus if all(gpu not in share.gpus for share in shares.values()))
@@ -81,7 +81,7 @@ def split_resources(
 
 
 def has_share(directory: ClusterDirectory, name: str) -> bool:
-    """Return whether a node has got memory or GPUs. Raises BrokenState."""
+    """Return whether a node has got memory or GPUs. Raises CorruptState."""
     shares = _read(directory)
     return shares is not None and shares.nodes.get(name, Share()) != Share()
 
@@ -89,17 +89,17 @@ def has_share(directory: ClusterDirectory, name: str) -> bool:
 def _read(directory: ClusterDirectory) -> ResourceSplit | None:
     """Return the shares; None if no node has got one yet."""
     try:
-        return decode(read_small(directory.shares_file), ResourceSplit)
+        return decode(read_small(directory.resource_split_file), ResourceSplit)
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        problem = f"{directory.shares_file} cannot be read: {error}"
-        raise BrokenState(problem, f"raftctl cluster restart {directory.name}") from None
+        problem = f"{directory.resource_split_file} cannot be read: {error}"
+        raise CorruptState(problem, f"raftctl cluster restart {directory.name}") from None
 
 
 def _whole(given: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
     kept_mib = sum(
-        capacity.overhead_mib(record.slots_of(node), is_worker=node.worker) for node in record.nodes
+        capacity.overhead_mib(record.slot_count(node), is_worker=node.worker) for node in record.nodes
     )
     labels = capacity.with_resource_labels(given, kept_mib)
     try:

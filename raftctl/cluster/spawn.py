@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftctl.cluster.ports import metrics_address
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARK_VARIABLE, STDERR, ClusterDirectory
+from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARKER_VARIABLE, STDERR, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 
 if TYPE_CHECKING:
@@ -78,11 +78,11 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         f"--listen={node.address}",
         f"--advertise={node.address}",
         "--one-machine",
-        f"--slots={record.slots_of(node)}",
+        f"--slots={record.slot_count(node)}",
         *build_common_args(options),
     ]
     if options.fault_injection:
-        words.append(f"--cuts-file={directory.cuts_file}")
+        words.append(f"--cuts-file={directory.partitions_file}")
     if options.metrics:
         words.append(f"--metrics={metrics_address(node)}")
     if options.slow:
@@ -91,7 +91,7 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         words.append(f"--config={directory.config_file}")
     # Pass the addresses of the other members, because their ports may have changed while this node was down.
     others = [one for one in record.members if one != node] if node in record.members else []
-    return [*words, *(f"--peer={one.word}" for one in others)]
+    return [*words, *(f"--peer={one.peer_spec}" for one in others)]
 
 
 def build_environment(mark: str) -> dict[str, str]:
@@ -100,7 +100,7 @@ def build_environment(mark: str) -> dict[str, str]:
     search_path = _search_path(kept.get("PYTHONPATH", ""))
     if search_path:
         kept["PYTHONPATH"] = search_path
-    return {**kept, MARK_VARIABLE: mark}
+    return {**kept, MARKER_VARIABLE: mark}
 
 
 def _search_path(given: str) -> str:

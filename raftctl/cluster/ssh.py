@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from plumbum import SshMachine, local
 from plumbum.commands.base import BaseCommand
 
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.errors import CliError
 
 CONNECT_TIMEOUT_S = 10
@@ -189,4 +189,4 @@ class Shell:
 
 
 def _last_line(text: str) -> str:
-    return printable(text.strip().rpartition("\n")[2].strip())
+    return sanitize(text.strip().rpartition("\n")[2].strip())

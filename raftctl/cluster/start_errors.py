@@ -11,8 +11,8 @@ from pathlib import Path
 from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftctl.discovery.endpoints import NO_FILES, after_failed_entry, after_lost_majority
-from raftctl.errors import CliError, is_full, system_error
+from raftctl.discovery.endpoints import NO_FILES, failed_entry_hint, lost_majority_hint
+from raftctl.errors import CliError, format_os_error, is_disk_full
 from raftd.base import last_error
 from raftd.errors import ExitCode, Remedy
 
@@ -78,7 +78,7 @@ class NotReady(NodesFailed):
         self.try_ = "run the same command again, with a longer --timeout"
         if silent := [name for name, lack in missing.items() if lack == UNREACHABLE]:
             self.try_ += f", or raftctl node restart {' '.join(silent)}"
-            if directory.on_hosts():
+            if directory.ssh_nodes():
                 self.try_ += "; a firewall must let the port of each node through, and the next one"
 
 
@@ -98,9 +98,9 @@ class Degraded(NodesFailed):
         # `node replace` needs a quorum, so advise a recovery instead. --moved works without a quorum.
         remedies = {one.remedy for one in failures}
         if Remedy.RECOVER in remedies:
-            self.try_ = after_failed_entry(record.name)
+            self.try_ = failed_entry_hint(record.name)
         elif Remedy.REPLACE in remedies:
-            self.try_ = after_lost_majority(record.name)
+            self.try_ = lost_majority_hint(record.name)
 
 
 class HostsFailed(CliError):
@@ -141,7 +141,7 @@ def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int
         # an earlier start.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
         return StartFailed(node_name, message, (), _try_with_space(node_name))
-    if error is None and directory.on_hosts() and not _tail(directory.stderr(node_name), 1):
+    if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node_name), 1):
         message += ", without an error: its host may end all processes when their ssh session ends"
         try_ = (
             "add your user to KillExcludeUsers in the host's logind.conf, or run raftd as a unit of systemd"
@@ -168,8 +168,8 @@ def timeout_error(directory: ClusterDirectory, node_name: str, lack: str) -> Sta
 
 def spawn_error(node_name: str, error: OSError) -> StartFailed:
     """Return the error for a node whose process or files could not be created."""
-    try_ = _try_with_space(node_name) if is_full(error) else ""
-    return StartFailed(node_name, f"{node_name} cannot be started: {system_error(error)}", (), try_)
+    try_ = _try_with_space(node_name) if is_disk_full(error) else ""
+    return StartFailed(node_name, f"{node_name} cannot be started: {format_os_error(error)}", (), try_)
 
 
 def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
@@ -185,7 +185,7 @@ def _replace_or_recover(record: ClusterRecord, node_name: str, lost: Collection[
     """Return what to do about a member that can never start again, if these other members are lost, too."""
     if record.has_quorum_without({node_name, *lost}):
         return f"raftctl node replace {node_name}"
-    return after_lost_majority(record.name)
+    return lost_majority_hint(record.name)
 
 
 def _try_with_space(node_name: str) -> str:
@@ -196,10 +196,10 @@ def _try_with_space(node_name: str) -> str:
 def _advice(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
     """Return the commands for the remedy that a node has asked for, and the remedy that they really are."""
     if remedy is Remedy.RECOVER:
-        return directory.wake_command(node_name), remedy
+        return directory.recovery_hint(node_name), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
         return f"raftctl node remove {node_name}", remedy
-    absent = directory.absent()
+    absent = directory.unavailable_nodes()
     lost = {name for name, why in absent.items() if why == NO_FILES}
     if remedy is Remedy.MOVE and not lost:  # --moved needs the answers of all members
         return (

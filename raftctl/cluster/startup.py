@@ -155,7 +155,7 @@ class Startup:
             if not is_outside and (lack := explain_unready(info, leader, self._index)):
                 missing[node.name] = lack
         if missing and excuses and leader is not None:
-            cut = {name for pair in self._directory.read_cuts() for name in pair}
+            cut = {name for pair in self._directory.read_partitions() for name in pair}
             self._outcome.cut_off = {name: missing.pop(name) for name in list(missing) if name in cut}
         return missing
 
@@ -178,6 +178,6 @@ class Startup:
         if failures and not self._record.complete:
             raise failures[0]
         members = [node.name for node in self._record.members]
-        is_new = self._record.on_hosts and not any(map(self._directory.has_store, members))
+        is_new = self._record.uses_ssh and not any(map(self._directory.has_store, members))
         if is_new and self._failures.keys() & members:  # the first start waits for all members
             raise NodesFailed(list(self._failures.values()))

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cluster.join_files import Backup
-from raftctl.discovery.cluster_files import OldCluster
+from raftctl.discovery.cluster_files import LegacyCluster
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import decode, read_small
@@ -118,21 +118,21 @@ class UpOptions:
                 raise UsageError(f"{option} is only for clusters on this machine", instead)
 
     def check_matches(self, record: ClusterRecord) -> None:
-        """Raise CliError (exit code 6) if an existing cluster differs from this request, or OldCluster."""
+        """Raise CliError (exit code 6) if an existing cluster differs from this request, or LegacyCluster."""
         has, members, workers = record.options, len(record.members), len(record.workers)
         problem, try_ = "", "raftctl node add, or raftctl node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
             problem, try_ = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
-        elif record.is_old:
-            raise OldCluster(record)
+        elif record.is_legacy:
+            raise LegacyCluster(record)
         elif self.hosts and (missing := _places(self.hosts) ^ _places(record.nodes)):
             problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in missing}))}"
             try_ = f"raftctl cluster start {record.name}; to change its nodes: {try_}"
         elif self.size not in (None, members):
-            problem = f"with {count_of(members, 'node')}, not {self.size}"
+            problem = f"with {pluralize(members, 'node')}, not {self.size}"
         elif self.workers not in (None, workers):
-            problem = f"with {count_of(workers, 'worker')}, not {self.workers}"
+            problem = f"with {pluralize(workers, 'worker')}, not {self.workers}"
         elif self.config is not None and self.resolve().config != has.config:
             problem, try_ = "with another settings file", new_cluster
         elif self.slow and not has.slow:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -61,7 +61,7 @@ async def backup(
             raise UsageError(f"--check and {option} cannot be combined", f"raftctl backup --check {file}")
         from raftd.backup.restore import check_restorable  # slow to import
 
-        with interrupts.raising():
+        with interrupts.interruptible():
             found = check_restorable(file)
     else:
         found = await client.admin.backup(
@@ -91,13 +91,13 @@ def _text(file: Path, found: Checked) -> str:
     made_at = datetime.fromtimestamp(about.made_at_ms / 1000, UTC).astimezone()
     ended = about.succeeded + about.failed + about.cancelled
     text = (
-        f"{printable(str(file))} is complete: {found.size_bytes} bytes, made on {made_at:%Y-%m-%d at %H:%M:%S}\n"
+        f"{sanitize(str(file))} is complete: {found.size_bytes} bytes, made on {made_at:%Y-%m-%d at %H:%M:%S}\n"
         f"{about.pending} pending, {about.running} running and {ended} ended tasks; "
-        f"{count_of(found.blob_count, 'blob')}"
+        f"{pluralize(found.blob_count, 'blob')}"
     )
     if about.without_results:
         text += ", without the results of ended tasks"
     if found.missing_count:
-        missing = count_of(found.missing_count, "blob")
+        missing = pluralize(found.missing_count, "blob")
         text += f"\nwarning: {missing} missing: deleted during the backup, or no node could send them"
     return text

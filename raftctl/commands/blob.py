@@ -11,15 +11,15 @@ from typing import Annotated
 import typer
 
 from raftctl import views
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.input_files import pieces
+from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobRef, BlobStat
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.errors import ExitCode
 
 app = CommandGroup("Store files in the cluster, and get them on any machine.")
@@ -51,8 +51,8 @@ async def put(
     """
     if file == Path("-"):
         # Copy all of the input to a file first: the digest must be sent before the first byte.
-        with naming_file(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as kept:
-            kept.writelines(pieces(sys.stdin.buffer))
+        with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as kept:
+            kept.writelines(iter_chunks(sys.stdin.buffer))
             kept.flush()
             ref = await client.blob_put_file(kept.name, name=name)
     else:
@@ -89,7 +89,7 @@ async def get(
     if target != to and target.exists():  # the user has not named this file
         raise CliError(f"{target} exists already", f"to replace it: --to {target}", ExitCode.REJECTED)
     ref = await client.blob_get_file(blob, target)
-    output.say(options, f"{printable(str(target))}: {ref.size_bytes} bytes")
+    output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
 
 @app.command()
@@ -192,15 +192,15 @@ async def verify(
         except (errors.BlobNotFound, errors.Unavailable) as error:
             with suppress(errors.BlobNotFound):  # it was deleted in the meantime
                 await client.blob_stat(blob)  # without a leader, this ends the command
-                output.say(options, f"{printable(blob)}: {error.message}")
+                output.notify(options, f"{sanitize(blob)}: {error.message}")
                 failed.append(blob)
     damaged = {blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in found.items()}
     lines = [
-        f"{printable(blob)}: damaged copy replaced on {', '.join(nodes)}"
+        f"{sanitize(blob)}: damaged copy replaced on {', '.join(nodes)}"
         for blob, nodes in damaged.items()
         if nodes
     ]
-    summary = f"{count_of(len(found), 'blob')} verified, {len(lines)} with damaged copies"
+    summary = f"{pluralize(len(found), 'blob')} verified, {len(lines)} with damaged copies"
     summary += f"; {len(failed)} lost or not verified" * bool(failed)
     names = [blob for blob in found if damaged[blob]] + failed
     output.emit(options, {**found, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
@@ -210,8 +210,8 @@ async def verify(
 
 def _print_file(path: Path) -> None:
     with path.open("rb") as file:
-        for piece in pieces(file):
-            with interrupts.raising():  # the reader of stdout may be slow
+        for piece in iter_chunks(file):
+            with interrupts.interruptible():  # the reader of stdout may be slow
                 output.write_output(piece)
 
 

@@ -30,7 +30,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
-from raftctl.base.text import count_of, printable, size
+from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -44,16 +44,16 @@ from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
 from raftctl.discovery.cluster_files import (
-    MARK_VARIABLE,
-    BrokenState,
+    MARKER_VARIABLE,
     ClusterDirectory,
-    OldCluster,
+    CorruptState,
+    LegacyCluster,
     cluster_names,
 )
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftctl.discovery.endpoints import NO_FILES, Endpoints, start_elsewhere
+from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
 from raftctl.discovery.find import find_endpoints
-from raftctl.discovery.process import ProcessState, started_with
+from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.views.status import all_cordoned
 from raftd.errors import ExitCode, RaftdError, Remedy
@@ -92,17 +92,17 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
 async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
     found: list[Finding] = []
     if options.address is None:
-        with interrupts.raising():
-            found += [*check_machine(), *check_leftovers()]
+        with interrupts.interruptible():
+            found += [*check_machine(), *check_orphans()]
         directory = ClusterDirectory(options.cluster_name())
         try:
             found += check_files(directory, directory.require())
-        except OldCluster as error:
+        except LegacyCluster as error:
             return [*found, Finding(ERROR, error.message, error.try_)]
         except RaftdError as error:
             if options.cluster is None:
                 return [*found, Finding(OK, error.message, error.try_)]
-            return [*found, Finding(ERROR, error.message, error.try_, Situation.RESTORE)]
+            return [*found, Finding(ERROR, error.message, error.try_, Runbook.RESTORE)]
     try:
         view = await wait_for_repairs(lambda: client.cluster_view(recent_count=0))
         if view.stale:
@@ -136,15 +136,15 @@ OK, WARNING, ERROR = "ok", "warning", "error"
 
 MIN_FREE_BYTES = 200 * 1024**2
 LOW_FREE_BYTES = 2 * 1024**3
-MIN_FILES = 4096
-FSYNCS = 9
-SHOWN_BLOBS = 10
-CLOCK_MS = 2_000
+MIN_OPEN_FILES = 4096
+FSYNC_SAMPLES = 9
+MAX_LISTED_BLOBS = 10
+MAX_CLOCK_SKEW_MS = 2_000
 IMPORT_TIMEOUT_S = 60.0
-GET_RENDERER = f"{INSTALL}, then raftctl cluster restart"
+RENDERER_HINT = f"{INSTALL}, then raftctl cluster restart"
 
 
-class Situation(StrEnum):
+class Runbook(StrEnum):
     """A row in the table of ``docs/operations.md`` that this command can recognize. The value is the row's anchor."""
 
     NODE_DOWN = "node-down"
@@ -174,7 +174,7 @@ class Finding:
     level: str
     message: str
     try_: str = ""
-    situation: Situation | None = None
+    situation: Runbook | None = None
 
     @property
     def see(self) -> str:
@@ -197,8 +197,8 @@ def check_machine() -> Iterator[Finding]:
     yield _disk_space(directory)
     yield _disk_speed(directory)
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit != resource.RLIM_INFINITY and limit < MIN_FILES:
-        yield Finding(WARNING, f"a process may open only {limit} files", f"ulimit -Hn {MIN_FILES}")
+    if limit != resource.RLIM_INFINITY and limit < MIN_OPEN_FILES:
+        yield Finding(WARNING, f"a process may open only {limit} files", f"ulimit -Hn {MIN_OPEN_FILES}")
     else:
         yield Finding(OK, f"a process may open {'any number of' if limit < 0 else limit} files")
 
@@ -206,7 +206,7 @@ def check_machine() -> Iterator[Finding]:
 def _renderer() -> Finding:
     if find_spec(PACKAGE) is None:
         return Finding(
-            OK, "the renderer is not installed, so nodes on this machine do not render", GET_RENDERER
+            OK, "the renderer is not installed, so nodes on this machine do not render", RENDERER_HINT
         )
     if platform.system() == "Linux":
         try:
@@ -230,17 +230,17 @@ def _renderer() -> Finding:
     if ran.returncode == 0:
         return Finding(OK, "the renderer (Mitsuba) can be loaded")
     why = (ran.stderr.strip().splitlines() or [f"exit code {ran.returncode}"])[-1]
-    return Finding(WARNING, f"the renderer cannot be loaded: {why}", GET_RENDERER)
+    return Finding(WARNING, f"the renderer cannot be loaded: {why}", RENDERER_HINT)
 
 
 def _disk_space(directory: Path) -> Finding:
     free = shutil.disk_usage(directory).free
-    message = f"{size(free)} free for clusters in {directory}"
+    message = f"{format_size(free)} free for clusters in {directory}"
     if free < MIN_FREE_BYTES:
         try_ = "free some disk space, or set XDG_STATE_HOME to another disk"
-        return Finding(ERROR, message, try_, Situation.DISK_FULL)
+        return Finding(ERROR, message, try_, Runbook.DISK_FULL)
     if free < LOW_FREE_BYTES:
-        return Finding(WARNING, message, "free some disk space", Situation.DISK_FULL)
+        return Finding(WARNING, message, "free some disk space", Runbook.DISK_FULL)
     return Finding(OK, message)
 
 
@@ -249,7 +249,7 @@ def _disk_speed(directory: Path) -> Finding:
     took_ms = []
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
-            for _ in range(FSYNCS):
+            for _ in range(FSYNC_SAMPLES):
                 began_s = time.perf_counter()
                 file.write(bytes(4096))
                 file.flush()
@@ -268,23 +268,23 @@ def _disk_speed(directory: Path) -> Finding:
 # --- local clusters ---------------------------------------------------------------------------------------------------
 
 
-def check_leftovers() -> Iterator[Finding]:
+def check_orphans() -> Iterator[Finding]:
     """Check for processes that a node has started and that still run, although the node has ended."""
     known = set()
     for name in cluster_names():
         directory = ClusterDirectory(name)
         try:
             record = directory.read()
-        except BrokenState as error:
+        except CorruptState as error:
             yield Finding(ERROR, error.message, error.try_)
             return  # without the record, it is not known which processes belong to running nodes
         if record is not None:
             alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
-            known |= {directory.mark(record, node) for node in alive}
+            known |= {directory.marker(record, node) for node in alive}
     left = [
         str(identity.pid)
-        for identity, environment in started_with(MARK_VARIABLE)
-        if environment[MARK_VARIABLE] not in known and _state_home_of(environment) == state_home()
+        for identity, environment in find_by_variable(MARKER_VARIABLE)
+        if environment[MARKER_VARIABLE] not in known and _state_home_of(environment) == state_home()
     ]
     if left:
         words = "1 process is still running, although its node has ended"
@@ -314,7 +314,7 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         )
     else:
         yield Finding(OK, "only you can read the token of the cluster")
-    absent = directory.absent()
+    absent = directory.unavailable_nodes()
     for node in record.nodes:
         if (
             absent.get(node.name) == "down"
@@ -336,14 +336,14 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     yield _check_leader(view)
     different = view.different_states
     for one in different.values():
-        yield Finding(ERROR, one.message, one.try_, Situation.DISK_LOST)
+        yield Finding(ERROR, one.message, one.try_, Runbook.DISK_LOST)
     held = all_cordoned(view.status.nodes)
     if held:
         yield Finding(
             WARNING,
             "all nodes are cordoned, so no task starts",
             "raftctl node uncordon --all",
-            Situation.RESTORE,
+            Runbook.RESTORE,
         )
     for node in view.status.nodes:
         name = node.name
@@ -360,7 +360,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
             ERROR,
             f"{name} has lost log entries that it had acknowledged",
             f"raftctl node replace {name}",
-            Situation.DISK_LOST,
+            Runbook.DISK_LOST,
         )
     if view.cuts:
         yield Finding(WARNING, "nodes are cut off from each other by fault injection", "raftctl heal")
@@ -380,13 +380,13 @@ def _check_leader(view: ClusterView) -> Finding:
 
 def _finding_of(error: RaftdError) -> Finding:
     """Return the finding for the error that a request to the cluster would get."""
-    situations: dict[type[RaftdError], Situation] = {
-        errors.MajorityLost: Situation.MAJORITY_LOST,
-        errors.DiskFull: Situation.DISK_FULL,
-        errors.NoQuorum: Situation.NODE_DOWN,
-        errors.NodeUnreachable: Situation.NODE_DOWN,
+    situations: dict[type[RaftdError], Runbook] = {
+        errors.MajorityLost: Runbook.MAJORITY_LOST,
+        errors.DiskFull: Runbook.DISK_FULL,
+        errors.NoQuorum: Runbook.NODE_DOWN,
+        errors.NodeUnreachable: Runbook.NODE_DOWN,
     }
-    situation = Situation.FAILED_ENTRY if error.remedy is Remedy.RECOVER else situations.get(type(error))
+    situation = Runbook.FAILED_ENTRY if error.remedy is Remedy.RECOVER else situations.get(type(error))
     return Finding(ERROR, error.message, error.try_, situation)
 
 
@@ -395,18 +395,18 @@ def _check_silent(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Fin
     name, why = node.name, view.absent.get(node.name, "")
     if why == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
-            return Finding(ERROR, f"{name} is {why}", f"raftctl node replace {name}", Situation.DISK_LOST)
+            return Finding(ERROR, f"{name} is {why}", f"raftctl node replace {name}", Runbook.DISK_LOST)
         # Without a quorum, no node can be replaced. The finding about the leader says what to do first.
         return Finding(ERROR, f"{name} is {why}")
     if why:
         repair = f"raftctl node {'resume' if why == 'paused' else 'start'} {name}"
-        return Finding(ERROR, f"{name} is {why}", repair, Situation.NODE_DOWN)
-    restart = f"raftctl node restart {name}" if endpoints.cluster else start_elsewhere(name)
+        return Finding(ERROR, f"{name} is {why}", repair, Runbook.NODE_DOWN)
+    restart = f"raftctl node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(
         ERROR,
         f"{name} does not answer",
         f"{restart}, or raftctl node {'replace' if node.is_member else 'remove'} {name}",
-        Situation.NODE_DOWN,
+        Runbook.NODE_DOWN,
     )
 
 
@@ -419,7 +419,7 @@ def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding
             WARNING,
             f"raftctl has version {raftctl.__version__}, but {', '.join(other)}",
             f"install the newest version everywhere, then {restart}",
-            Situation.UPGRADE,
+            Runbook.UPGRADE,
         )
     else:
         yield Finding(OK, f"all nodes have version {raftctl.__version__}")
@@ -433,14 +433,14 @@ def _check_info(info: NodeInfo) -> Iterator[Finding]:
             ERROR,
             f"the disk of {name} is full",
             "free some disk space; the node then continues",
-            Situation.DISK_FULL,
+            Runbook.DISK_FULL,
         )
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(
             WARNING,
             f"the last write to the disk of {name} took {info.fsync_ms:.0f} ms",
             "raftctl bench, to measure many writes",
-            Situation.SLOW_NODE,
+            Runbook.SLOW_NODE,
         )
     if info.old_certificate_ends_ms is not None:
         end = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
@@ -448,26 +448,26 @@ def _check_info(info: NodeInfo) -> Iterator[Finding]:
             WARNING,
             f"the certificate of {name} ends at {end:%Y-%m-%d %H:%M}, and was not renewed for a long time",
             f"read the log of {name}, and start it again with its join file",
-            Situation.CERTIFICATE,
+            Runbook.CERTIFICATE,
         )
     if info.late_ms > LATE_MS:
         yield Finding(
             WARNING,
             f"{name} reacted {info.late_ms:.0f} ms late, because its machine is busy",
             "end other programs, or use fewer slots",
-            Situation.SLOW_NODE,
+            Runbook.SLOW_NODE,
         )
 
 
 def _check_clocks(view: ClusterView) -> Iterator[Finding]:
-    wrong = {name: ms for name, ms in sorted(view.clocks_ahead_ms.items()) if abs(ms) > CLOCK_MS}
+    wrong = {name: ms for name, ms in sorted(view.clocks_ahead_ms.items()) if abs(ms) > MAX_CLOCK_SKEW_MS}
     for name, ahead_ms in wrong.items():
         place = "ahead of" if ahead_ms > 0 else "behind"
         yield Finding(
             WARNING,
             f"the clock of {name} is {format_rough_duration(abs(ahead_ms) / 1000)} {place} this machine's",
             "set the clocks of all machines with NTP",
-            Situation.WRONG_CLOCK,
+            Runbook.WRONG_CLOCK,
         )
     if not wrong:
         yield Finding(OK, "the clocks agree")
@@ -481,21 +481,21 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
             "start or replace members that are down, free full disks, and watch raftctl blob list --lacking"
         )
         found.append(
-            Finding(ERROR, f"{count_of(count, 'blob')} with too few copies", try_, Situation.FEW_COPIES)
+            Finding(ERROR, f"{pluralize(count, 'blob')} with too few copies", try_, Runbook.FEW_COPIES)
         )
     if not (count := view.status.lost_blobs):
         return found
     try_ = "store the same file again with raftctl blob put FILE, or run the task that returned it again"
-    found.append(Finding(ERROR, f"{count_of(count, 'blob')} lost", try_, Situation.BLOB_LOST))
+    found.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", try_, Runbook.BLOB_LOST))
     try:
         lost = [] if view.stale else [one for one in await client.blobs(lacking=True) if not one.holders]
     except RaftdError as error:
         return [*found, Finding(WARNING, f"the lost blobs cannot be listed: {error.message}", error.try_)]
-    for one in lost[:SHOWN_BLOBS]:
-        users = printable(", ".join((*map(repr, one.names), *one.task_ids)))
+    for one in lost[:MAX_LISTED_BLOBS]:
+        users = sanitize(", ".join((*map(repr, one.names), *one.task_ids)))
         purge = f"raftctl task purge {' '.join(one.task_ids)}, then " if one.task_ids else ""
-        remove = f"raftctl blob remove {printable(shlex.join(one.names)) or one.blob.digest}"
-        message = f"blob {one.blob.digest[:12]} ({size(one.blob.size_bytes)}) is lost"
+        remove = f"raftctl blob remove {sanitize(shlex.join(one.names)) or one.blob.digest}"
+        message = f"blob {one.blob.digest[:12]} ({format_size(one.blob.size_bytes)}) is lost"
         found.append(
             Finding(ERROR, message + (users and f"; used by {users}"), f"to give it up: {purge}{remove}")
         )

@@ -24,7 +24,7 @@ from raftd.tasks.registry import Registry, TaskKind
 
 app = CommandGroup()
 
-LOOK_TIMEOUT_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 
 
 @app.command()
@@ -46,8 +46,8 @@ async def kinds(
     values = {one: _data(installed, one, offers) for one in names}
     if name is None:
         output.emit(options, list(values.values()), values, lambda: _table(values.values()))
-        if not options.machine:
-            output.say(options, "\nfor the arguments of one: raftctl kinds NAME")
+        if not options.for_scripts:
+            output.notify(options, "\nfor the arguments of one: raftctl kinds NAME")
     elif name in values:
         where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
         output.emit(options, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
@@ -67,7 +67,7 @@ async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
 
     try:
-        limit_s = options.timeout_s(LOOK_TIMEOUT_S)
+        limit_s = options.timeout_s(PROBE_TIMEOUT_S)
         view = await client.cluster_view(timeout_s=limit_s, recent_count=0, leader_timeout_s=limit_s)
     except RaftdError:
         if options.cluster is not None or options.address is not None:
@@ -80,7 +80,7 @@ async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list
 def _data(installed: Registry, name: str, offers: dict[str, list[str]] | None) -> dict[str, Any]:
     kind = installed.kinds.get(name)
     if kind is not None:
-        text = description(kind)
+        text = describe_kind(kind)
     elif name in installed.broken:
         text = f"It cannot be loaded: {installed.broken[name]}"
     else:
@@ -93,7 +93,7 @@ def _data(installed: Registry, name: str, offers: dict[str, list[str]] | None) -
     }
 
 
-def description(kind: TaskKind) -> str:
+def describe_kind(kind: TaskKind) -> str:
     """Return the docstring of a kind. If it has only one line, add which arguments the kind needs.
 
     The kind's error for a call without arguments names the arguments.

@@ -66,7 +66,7 @@ async def timeline(
       raftctl raft timeline --follow
     """
     if follow:
-        output.check_lines(options)
+        output.require_streamable(options)
     updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
     async with aclosing(updates):
         first = await anext(updates)

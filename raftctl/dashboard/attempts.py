@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Task
 from raftctl.client.reads.history import OUTCOMES, AttemptHistory
 
@@ -68,14 +68,14 @@ class AttemptTable:
         """Return the attempts that have begun. The others still wait for their slot, or were withdrawn."""
         return [
             (
-                number_of(task.task_id),
+                parse_id(task.task_id),
                 one.number,
                 self._position(one.node),
                 one.slot,
                 one.started_at_ms or one.occupied_at_ms or 0,
                 one.ended_at_ms or 0,
                 _NUMBERS[one.outcome],
-                number_of(task.job_id) if task.job_id else 0,
+                parse_id(task.job_id) if task.job_id else 0,
                 -1 if task.array_index is None else task.array_index,
                 self._position(task.name or task.kind),
             )

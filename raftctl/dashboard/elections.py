@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from raftctl.base.text import natural
+from raftctl.base.text import natural_key
 from raftctl.client.nodes import RaftEvent
 
 TOGETHER_MS = 1_000
@@ -270,7 +270,7 @@ def _subject(event: RaftEvent) -> tuple[object, ...]:
 
 def _step(events: Sequence[RaftEvent]) -> Step:
     first = events[0]
-    nodes = tuple(sorted({event.node for event in events}, key=natural))
+    nodes = tuple(sorted({event.node for event in events}, key=natural_key))
     sentence, rule, source = RULES[first.event]
     words = CHOICE.sub(lambda found: found[1] if len(nodes) == 1 else found[2], sentence)
     text = words.format(nodes=_listed(nodes), peers=_listed(first.peers), term=first.term)

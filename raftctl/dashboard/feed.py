@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError
 from raftctl.client.models import Task, TaskState, now_ms
@@ -236,7 +236,7 @@ class Feed:
         self._changed_rows |= {row[:2]: row for row in rows}
 
     def _note_texts(self, task: Task) -> None:
-        number = number_of(task.task_id)
+        number = parse_id(task.task_id)
         _keep(self._titles, number, task.title, TITLES_KEPT)
         if task.values:
             _keep(self._labels, number, format_values(task.values), TITLES_KEPT)

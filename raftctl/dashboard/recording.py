@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from raftctl.errors import CliError, naming_file
+from raftctl.errors import CliError, attach_filename
 from raftd.base.bounded_read import decode, open_input
 
 COMPRESSION = 6
@@ -55,7 +55,7 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
         CliError: the file is not a recording, is damaged, or is too large.
     """
     count = total_bytes = 0
-    with naming_file(path), open_input(path) as compressed, gzip.open(compressed) as file:
+    with attach_filename(path), open_input(path) as compressed, gzip.open(compressed) as file:
         try:
             while line := file.readline(MAX_MESSAGE_BYTES):
                 total_bytes += len(line)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, NodeRow, Status, WhoAmI
 from raftctl.views import resources
 
@@ -35,7 +35,7 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], m
         "free": _free(status, [row for row in status.nodes if _takes_tasks(row, absent)]),
         "nodes": [_node(status, row, absent) for row in status.nodes if not row.is_removed],
         "jobs": [dump_job_row(job) for job in jobs],
-        "waiting": [{"task": number_of(task.task_id), "title": task.title} for task in status.next_pending],
+        "waiting": [{"task": parse_id(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
@@ -64,7 +64,7 @@ def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
 def dump_job_row(job: Job) -> Data:
     """Return a job, as the list of jobs shows it."""
     return {
-        "id": number_of(job.job_id),
+        "id": parse_id(job.job_id),
         "title": job.title,
         "kind": job.kind,
         "owner": job.owner,

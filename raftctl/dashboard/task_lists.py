@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
@@ -83,7 +83,7 @@ class TaskLists:
         last = task.last_attempt
         waits_for = " ".join(one.id for one in task.waiting_for[:3] if one.id != task.job_id)
         return {
-            "number": number_of(task.task_id),
+            "number": parse_id(task.task_id),
             "title": task.title,
             "label": format_values(task.values),
             "state": task.state,
@@ -101,9 +101,7 @@ class TaskLists:
     async def failures(self, wanted: Filter) -> Data:
         """Return the latest failed tasks grouped by reason, newest first, and whether there may be earlier ones."""
         failed = [task async for task in self._find(wanted, [TaskState.FAILED], FAILURES_GROUPED)]
-        found = sorted(
-            failure_groups.group_failures(failed), key=lambda one: -number_of(one.tasks[0].task_id)
-        )
+        found = sorted(failure_groups.group_failures(failed), key=lambda one: -parse_id(one.tasks[0].task_id))
         groups = [{"reason": one.reason, "example": one.example, "count": len(one.tasks)} for one in found]
         return {"groups": groups, "more": len(failed) == FAILURES_GROUPED}
 

@@ -23,30 +23,30 @@ from typing import Annotated, Any, Final, NoReturn
 
 import msgspec
 
-from raftctl.base.durations import iso
+from raftctl.base.durations import format_iso
 from raftctl.base.record import Record
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_record import FORMAT, OLD_FORMAT, ClusterRecord, HexId, NodeRecord
+from raftctl.discovery.cluster_record import FORMAT, LEGACY_FORMAT, ClusterRecord, HexId, NodeRecord
 from raftctl.discovery.endpoints import (
-    GO_THERE,
     NO_FILES,
     RUNNING_ON,
+    WRONG_HOST_HINT,
     Endpoints,
-    after_failed_entry,
-    after_lost_majority,
-    start_command,
+    failed_entry_hint,
+    local_start_hint,
+    lost_majority_hint,
 )
-from raftctl.discovery.locks import trying
+from raftctl.discovery.locks import try_lock
 from raftctl.discovery.process import (
     LINUX,
     ProcessIdentity,
     ProcessState,
-    environment_of,
+    get_state,
     identify,
     is_alive,
-    is_ending,
-    is_of_this_boot,
-    state_of,
+    is_exiting,
+    is_from_current_boot,
+    read_environment,
 )
 from raftctl.discovery.target import state_home
 from raftctl.errors import CliError
@@ -62,18 +62,18 @@ STDERR: Final = "stderr.log"
 ERROR: Final = "error.json"
 """The files in the directory of a node."""
 
-MARK_VARIABLE: Final = "RAFTCTL_NODE"
+MARKER_VARIABLE: Final = "RAFTCTL_NODE"
 """A variable in the environment of a node and of the processes that it starts (`ClusterDirectory.mark`)."""
 
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
 
-class BrokenState(CliError):
+class CorruptState(CliError):
     """The files of a local cluster are damaged, or have another format."""
 
 
-class OldCluster(CliError):
-    """The cluster has `OLD_FORMAT`. This version can neither start its nodes nor talk to them."""
+class LegacyCluster(CliError):
+    """The cluster has `LEGACY_FORMAT`. This version can neither start its nodes nor talk to them."""
 
     def __init__(self, record: ClusterRecord) -> None:
         super().__init__(
@@ -119,11 +119,11 @@ class NodeStatus(Record):
     """The state of a node's process. `pid` and `started_at` are None if it is down, or runs elsewhere.
 
     Attributes:
-        word: the state as text for the user: ``running``, ``paused``, ``down``, ``running on HOST`` and others.
+        word: the state as text for the user: ``live_process``, ``paused``, ``down``, ``running on HOST`` and others.
     """
 
     state: ProcessState
-    word: str
+    label: str
     pid: int | None = None
     started_at: str | None = None
 
@@ -144,15 +144,15 @@ class ClusterDirectory:
     def __init__(self, name: str) -> None:
         self.name = name
         self.path = (state_home() / name).absolute()  # absolute, because nodes run in other directories
-        self.seen: dict[str, NodeStatus] = {}
+        self.remote_status: dict[str, NodeStatus] = {}
 
     @property
     def inode(self) -> int:
         """Return the inode of the directory. It differs between the directory and copies of it. Raises OSError."""
         return self.path.stat().st_ino
 
-    def mark(self, record: ClusterRecord, name: str) -> str:
-        """Return the value of MARK_VARIABLE for a node.
+    def marker(self, record: ClusterRecord, name: str) -> str:
+        """Return the value of MARKER_VARIABLE for a node.
 
         It contains the inode of the directory, because a copy of a cluster has nodes with the same names and ids.
         """
@@ -180,12 +180,12 @@ class ClusterDirectory:
         return self.path / "raftd.toml"
 
     @property
-    def cuts_file(self) -> Path:
+    def partitions_file(self) -> Path:
         """Return the file with the cuts between nodes, which all nodes read. It exists only while something is cut."""
         return self.path / "cuts.json"
 
     @property
-    def shares_file(self) -> Path:
+    def resource_split_file(self) -> Path:
         """Return the file that says which memory and GPUs each node has (`raftctl.cluster.resource_split`)."""
         return self.path / "shares.json"
 
@@ -209,27 +209,27 @@ class ClusterDirectory:
         """Return the file with the stdout and stderr of a node's last start. It is empty unless the start failed."""
         return self.node(name) / STDERR
 
-    def read_cuts(self) -> frozenset[tuple[str, str]]:
-        """Return the cuts between nodes (`raftctl.cluster.partitions`). Raises BrokenState if their file is damaged."""
+    def read_partitions(self) -> frozenset[tuple[str, str]]:
+        """Return the cuts between nodes (`raftctl.cluster.partitions`). Raises CorruptState if their file is damaged."""
         try:
-            return decode(read_small(self.cuts_file), frozenset[tuple[str, str]])
+            return decode(read_small(self.partitions_file), frozenset[tuple[str, str]])
         except FileNotFoundError:
             return frozenset()
         except (OSError, ValueError) as error:
-            raise BrokenState(
-                f"{self.cuts_file} cannot be read: {error}", f"raftctl heal -c {self.name}"
+            raise CorruptState(
+                f"{self.partitions_file} cannot be read: {error}", f"raftctl heal -c {self.name}"
             ) from None
 
     # --- what the nodes write -----------------------------------------------------------------------------------------
 
     def newest_join_file(self, record: ClusterRecord) -> Path:
-        """Return the join file of a member that has the present signing keys. Raises BrokenState if there is none.
+        """Return the join file of a member that has the present signing keys. Raises CorruptState if there is none.
 
         After ``cluster renew-key``, each member writes the new key to its file, except for members that are down.
         """
         files = [path for path in map(self.join_file, record.possible_members) if path.exists()]
         if not files:
-            raise BrokenState(f"the join files in {self.path} are missing", after_lost_majority(self.name))
+            raise CorruptState(f"the join files in {self.path} are missing", lost_majority_hint(self.name))
         return max(files, key=lambda path: path.stat().st_mtime_ns)
 
     def has_store(self, name: str) -> bool:
@@ -257,14 +257,14 @@ class ClusterDirectory:
         return any(not path.is_dir() for path in self.path.rglob("*"))
 
     def read(self) -> ClusterRecord | None:
-        """Return the cluster's record, or None if there is no such cluster. Raises BrokenState if it is damaged."""
+        """Return the cluster's record, or None if there is no such cluster. Raises CorruptState if it is damaged."""
         try:
             text = read_small(self._record_file)
         except (FileNotFoundError, NotADirectoryError):
             return None
         try:
             found = decode(text, dict[str, Any])
-            if found["format"] not in (OLD_FORMAT, FORMAT):
+            if found["format"] not in (LEGACY_FORMAT, FORMAT):
                 self._refuse(f"has format {found['format']!r:.20}, but this raftctl reads format {FORMAT}")
             return decode(text, ClusterRecord, strict=False)
         except ValueError as error:
@@ -272,13 +272,13 @@ class ClusterDirectory:
         except KeyError:
             self._refuse("cannot be read")
 
-    def require(self, *, may_be_old: bool = False) -> ClusterRecord:
+    def require(self, *, allow_legacy: bool = False) -> ClusterRecord:
         """Return the cluster's record.
 
         Raises:
             CliError: there is no such cluster (exit code 3).
-            OldCluster: an old version has made it. Pass `may_be_old` if you use only its files and process ids.
-            BrokenState: its files are damaged.
+            LegacyCluster: an old version has made it. Pass `allow_legacy` if you use only its files and process ids.
+            CorruptState: its files are damaged.
         """
         record = self.read()
         if record is None or not record.complete:
@@ -288,8 +288,8 @@ class ClusterDirectory:
                 "if you were given a join file: raftctl cluster use FILE",
                 ExitCode.NOT_FOUND,
             )
-        if record.is_old and not may_be_old:
-            raise OldCluster(record)
+        if record.is_legacy and not allow_legacy:
+            raise LegacyCluster(record)
         return record
 
     def write(self, record: ClusterRecord) -> None:
@@ -315,12 +315,12 @@ class ClusterDirectory:
         Raises:
             CliError: a process uses one of the data directories. Nothing was deleted.
         """
-        self.seen.pop(node, None)
+        self.remote_status.pop(node, None)
         locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
         with contextlib.ExitStack() as held:
             for name, lock in sorted(locks.items()):
-                if not held.enter_context(trying(lock, fcntl.LOCK_EX)):
-                    raise self._runs_elsewhere([name], GO_THERE)
+                if not held.enter_context(try_lock(lock, fcntl.LOCK_EX)):
+                    raise self._runs_elsewhere([name], WRONG_HOST_HINT)
             if not node:
                 self._record_file.unlink(missing_ok=True)
             # On NFS, a directory cannot be deleted while a file in it is open. So delete the locks afterwards.
@@ -328,7 +328,7 @@ class ClusterDirectory:
         return remove_tree(self.path / node)
 
     def _refuse(self, what: str) -> NoReturn:
-        raise BrokenState(f"{self._record_file} {what}", f"raftctl cluster down {self.name} --purge")
+        raise CorruptState(f"{self._record_file} {what}", f"raftctl cluster down {self.name} --purge")
 
     # --- host.json ----------------------------------------------------------------------------------------------------
 
@@ -336,7 +336,7 @@ class ClusterDirectory:
         """Return the path of a node's `HostFile`."""
         return self.node(name) / "host.json"
 
-    def on_hosts(self) -> list[str]:
+    def ssh_nodes(self) -> list[str]:
         """Return the nodes that were ever started over ssh. This works even if ``cluster.json`` is damaged."""
         return [path.name for path in sorted(self.path.glob("*/")) if self.host_file(path.name).exists()]
 
@@ -367,12 +367,12 @@ class ClusterDirectory:
         if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
         # The pid may be one of another machine. Only Linux shows the environment, and only until the process ends.
-        is_marked = environment_of(identity.pid).get(MARK_VARIABLE, "").endswith(f"/{name}/{self.inode}")
-        if LINUX and not is_marked and not is_ending(identity):
+        is_marked = read_environment(identity.pid).get(MARKER_VARIABLE, "").endswith(f"/{name}/{self.inode}")
+        if LINUX and not is_marked and not is_exiting(identity):
             return None
-        return NodeProcess(identity.pid, identity.started, iso(1000 * lock.stat().st_mtime))
+        return NodeProcess(identity.pid, identity.started, format_iso(1000 * lock.stat().st_mtime))
 
-    def running(self, name: str) -> ProcessIdentity | None:
+    def live_process(self, name: str) -> ProcessIdentity | None:
         """Return the process of a node if it runs or is paused on this machine."""
         process = self.process(name)
         return process.identity if process is not None and is_alive(process.identity) else None
@@ -380,20 +380,20 @@ class ClusterDirectory:
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
         """Store which process was started for a node."""
         process = NodeProcess(
-            identity.pid, identity.started, iso(1000 * time.time()), self.inode, os.uname().nodename
+            identity.pid, identity.started, format_iso(1000 * time.time()), self.inode, os.uname().nodename
         )
         write_json(self._pid_file(name), process)
 
-    def wake_command(self, name: str) -> str:
+    def recovery_hint(self, name: str) -> str:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
-        absent = self.absent()
+        absent = self.unavailable_nodes()
         word = absent.get(name, "")
         if name in self.failed_entries():
             has_quorum = self.require().has_quorum_without(absent)
-            return f"raftctl node replace {name}" if has_quorum else after_failed_entry(self.name)
+            return f"raftctl node replace {name}" if has_quorum else failed_entry_hint(self.name)
         if word == "paused":
             return f"raftctl node resume {name}"
-        return f"raftctl node replace {name}" if word == NO_FILES else start_command(name)
+        return f"raftctl node replace {name}" if word == NO_FILES else local_start_hint(name)
 
     def state(self, name: str) -> ProcessState:
         """Return the state of a node's last process.
@@ -402,32 +402,32 @@ class ClusterDirectory:
         lock of its data directory is free. If another machine has started the process, its ``pid.json`` must be gone,
         too, because some network file systems do not show the locks of other machines.
         """
-        if name in self.seen or self.host_file(name).exists():
-            return self.seen[name].state if name in self.seen else ProcessState.UNKNOWN
+        if name in self.remote_status or self.host_file(name).exists():
+            return self.remote_status[name].state if name in self.remote_status else ProcessState.UNKNOWN
         process = self.process(name)
         if process is not None:
-            if (state := state_of(process.identity)) is not ProcessState.GONE:
+            if (state := get_state(process.identity)) is not ProcessState.GONE:
                 return state
-            if process.host not in ("", os.uname().nodename) and not is_of_this_boot(process.identity):
+            if process.host not in ("", os.uname().nodename) and not is_from_current_boot(process.identity):
                 return ProcessState.ELSEWHERE
         return ProcessState.ELSEWHERE if self._is_locked(name) else ProcessState.GONE
 
     def status(self, name: str) -> NodeStatus:
         """Return the state of a node's process, with the details that users see."""
         state, process = self.state(name), self.process(name)
-        if name in self.seen or state is ProcessState.UNKNOWN:
-            return self.seen.get(name, NodeStatus(state, str(state)))
+        if name in self.remote_status or state is ProcessState.UNKNOWN:
+            return self.remote_status.get(name, NodeStatus(state, str(state)))
         if state is ProcessState.ELSEWHERE:
-            return NodeStatus(state, self.place(name))
+            return NodeStatus(state, self.describe_location(name))
         if process is None or state is ProcessState.GONE:
             return NodeStatus(ProcessState.GONE, "down")
         return NodeStatus(state, str(state), process.pid, process.started_at)
 
     def cluster_state(self, record: ClusterRecord) -> str:
-        """Return ``running``, ``degraded`` (not all nodes run), ``stopped``, ``unknown`` or ``running on HOST``."""
+        """Return ``live_process``, ``degraded`` (not all nodes run), ``stopped``, ``unknown`` or ``running on HOST``."""
         states = [self.state(name) for name in record.names]
         if ProcessState.ELSEWHERE in states:
-            return self.place(record.names[states.index(ProcessState.ELSEWHERE)])
+            return self.describe_location(record.names[states.index(ProcessState.ELSEWHERE)])
         if all(state is ProcessState.RUNNING for state in states):
             return "running"
         if ProcessState.UNKNOWN in states and ProcessState.RUNNING not in states:
@@ -435,26 +435,28 @@ class ClusterDirectory:
         return "stopped" if all(state is ProcessState.GONE for state in states) else "degraded"
 
     def _is_locked(self, name: str) -> bool:
-        with trying(self.data(name) / "lock", fcntl.LOCK_SH) as is_free:
+        with try_lock(self.data(name) / "lock", fcntl.LOCK_SH) as is_free:
             return not is_free
 
-    def place(self, name: str) -> str:
+    def describe_location(self, name: str) -> str:
         """Return the state of a node that runs elsewhere, as text for the user: ``running on login1``."""
         process = self.process(name)
         return f"{RUNNING_ON} {(process and process.host) or 'an unknown machine'}"
 
-    def check_here(self, names: Iterable[str]) -> None:
+    def require_local(self, names: Iterable[str]) -> None:
         """Raise CliError (exit code 6) if one of these nodes runs, but its process cannot be seen from here."""
         away = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
         if away:
             stale = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
-            raise self._runs_elsewhere(away, GO_THERE + ("" if any(map(self._is_locked, away)) else stale))
+            raise self._runs_elsewhere(
+                away, WRONG_HOST_HINT + ("" if any(map(self._is_locked, away)) else stale)
+            )
 
     def _runs_elsewhere(self, names: list[str], try_: str) -> CliError:
-        where = f"cluster {self.name!r} is {self.place(names[0])}"
+        where = f"cluster {self.name!r} is {self.describe_location(names[0])}"
         return CliError(f"{where}: {', '.join(names)} cannot be seen from here", try_, ExitCode.REJECTED)
 
-    def absent(self) -> dict[str, str]:
+    def unavailable_nodes(self) -> dict[str, str]:
         """Return the nodes whose processes cannot answer, and why (`Endpoints.absent`)."""
         record = self.read()
         found = {}
@@ -462,7 +464,7 @@ class ClusterDirectory:
             status = self.status(node.name)
             if status.state not in (ProcessState.RUNNING, ProcessState.UNKNOWN):
                 why = self._why_unusable(node) if status.state is ProcessState.GONE else ""
-                found[node.name] = why or status.word
+                found[node.name] = why or status.label
         return found
 
     def _why_unusable(self, node: NodeRecord) -> str:
@@ -480,13 +482,15 @@ class ClusterDirectory:
         return {Remedy.RECOVER: error.message, Remedy.REPLACE: NO_FILES}.get(error.remedy, "")
 
     def failed_entries(self) -> dict[str, str]:
-        """Return those of the `absent` nodes that were unable to apply an entry of the log, with their errors."""
+        """Return those of the `unavailable_nodes` nodes that were unable to apply an entry of the log, with their errors."""
         errors = {
-            name: last_error.read(self.error_file(name)) for name in self.absent() if self.has_store(name)
+            name: last_error.read(self.error_file(name))
+            for name in self.unavailable_nodes()
+            if self.has_store(name)
         }
         return {name: one.message for name, one in errors.items() if one and one.remedy is Remedy.RECOVER}
 
-    def forget_process(self, name: str) -> None:
+    def remove_pid_file(self, name: str) -> None:
         """Delete ``pid.json`` of a node, because the node's process has ended."""
         self._pid_file(name).unlink(missing_ok=True)
 
@@ -496,16 +500,16 @@ class ClusterDirectory:
         return {name: process.identity for name, process in found.items() if process is not None}
 
     def endpoints(self, record: ClusterRecord) -> Endpoints:
-        """Return how to reach the cluster. Raises BrokenState or ConfigError if its join files cannot be used."""
+        """Return how to reach the cluster. Raises CorruptState or ConfigError if its join files cannot be used."""
         own = join_file.read(self.newest_join_file(record))
         return Endpoints(
             tuple((node.name, node.address) for node in record.possible_members),
             own.token,
             own.signing_certificates,
             self.name,
-            self.wake_command,
-            self.absent,
-            None if record.on_hosts else self.path,
+            self.recovery_hint,
+            self.unavailable_nodes,
+            None if record.uses_ssh else self.path,
             failed_entries=self.failed_entries,
             least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
             find_again=lambda: self.endpoints(self.require()),
@@ -543,14 +547,14 @@ def load_endpoints(cluster_name: str) -> Endpoints:
 
     Raises:
         CliError: it does not exist (exit code 3).
-        BrokenState, ConfigError: its record or its join files cannot be used.
+        CorruptState, ConfigError: its record or its join files cannot be used.
     """
     directory = ClusterDirectory(cluster_name)
     return directory.endpoints(directory.require())
 
 
 def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
-    """Return all nodes of a local cluster, including workers; none if there is no such cluster. Raises BrokenState."""
+    """Return all nodes of a local cluster, including workers; none if there is no such cluster. Raises CorruptState."""
     record = ClusterDirectory(cluster_name).read() if cluster_name else None
     return () if record is None else record.nodes
 

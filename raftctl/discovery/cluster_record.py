@@ -12,7 +12,7 @@ from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
 FORMAT: Final = 4
-OLD_FORMAT: Final = 3
+LEGACY_FORMAT: Final = 3
 """The format of version 0.3.0. Such a cluster can only be listed, stopped and deleted."""
 HOST: Final = "127.0.0.1"
 
@@ -77,7 +77,7 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
-    def word(self) -> str:
+    def peer_spec(self) -> str:
         """Return a member as join files and ``--peer`` name it: ``NAME=STORE_ID@HOST:PORT``."""
         return f"{self.name}={self.store_id}@{self.address}"
 
@@ -113,18 +113,18 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
             one_of = f"raftctl cancel {name}, to end a task or job"
         raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
 
-    def check_names(self, names: Iterable[str]) -> None:
+    def require_nodes(self, names: Iterable[str]) -> None:
         """Raise the error of `node` if one of these is not the name of a node."""
         for name in names:
             self.node(name)
 
     @property
-    def is_old(self) -> bool:
-        """Return whether version 0.3.0 has made the cluster (`OldCluster`)."""
-        return self.format == OLD_FORMAT
+    def is_legacy(self) -> bool:
+        """Return whether version 0.3.0 has made the cluster (`LegacyCluster`)."""
+        return self.format == LEGACY_FORMAT
 
     @property
-    def on_hosts(self) -> bool:
+    def uses_ssh(self) -> bool:
         """Return whether the nodes are started over ssh, and not on this machine."""
         return bool(self.options.raftd)
 
@@ -148,7 +148,7 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         """Return the workers: nodes that run tasks and have no log."""
         return tuple(node for node in self.nodes if node.worker)
 
-    def slots_of(self, node: NodeRecord) -> int:
+    def slot_count(self, node: NodeRecord) -> int:
         """Return how many slots a node gets on this machine. A worker without slots would be useless."""
         slots = self.options.slots or 0
         return max(slots, 1) if node.worker else slots

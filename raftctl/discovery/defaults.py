@@ -25,7 +25,7 @@ from raftctl.errors import UsageError
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.replacing import replacing
 
-NAMES = ("cluster", "output", "timeout")
+SETTING_NAMES = ("cluster", "output", "timeout")
 """The settings. Each can also be set with an environment variable, such as ``RAFTCTL_OUTPUT``."""
 
 
@@ -54,7 +54,7 @@ def config_file() -> Path:
     return Path(home) / "raftctl" / "config.toml"
 
 
-def setting(name: str) -> Setting | None:
+def get_setting(name: str) -> Setting | None:
     """Return a setting; None if neither the variable nor the file has it. Raises UsageError if the file is invalid."""
     variable = f"RAFTCTL_{name.upper()}"
     if value := os.environ.get(variable):
@@ -84,14 +84,14 @@ def read_file() -> Mapping[str, Any]:
     except ValueError as error:
         raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
     for name, value in found.items():
-        if name not in NAMES and isinstance(value, dict) and name.isprintable():
+        if name not in SETTING_NAMES and isinstance(value, dict) and name.isprintable():
             try:
                 found[name] = msgspec.convert(value, TaskDefaults)
             except msgspec.ValidationError as error:
                 raise UsageError(f"the table {name!r} in {path} is not valid: {error}", _TABLE) from None
-        elif name not in NAMES:
+        elif name not in SETTING_NAMES:
             raise UsageError(
-                f"there is no setting {name!r} in {path}", f"one of: {', '.join(NAMES)}; or {_TABLE}"
+                f"there is no setting {name!r} in {path}", f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE}"
             )
         elif not isinstance(value, str):
             raise UsageError(f"{name} in {path} must be text in quotes", f'{name} = "{value}"')

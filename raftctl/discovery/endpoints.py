@@ -4,18 +4,18 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from raftctl.base.record import Record
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 
 DEFAULT_TIMEOUT_S = 10.0
 """How long a client repeats a request if the caller chooses no timeout."""
 
 
-def start_command(node: str) -> str:
+def local_start_hint(node: str) -> str:
     """Return the command that starts a node which is down."""
     return f"raftctl node start {node}"
 
 
-def start_elsewhere(node: str) -> str:
+def remote_start_hint(node: str) -> str:
     """Return what to do about a node of another machine that is down. ``raftctl`` cannot start it."""
     return f"start {node} on its machine"
 
@@ -26,10 +26,10 @@ NO_FILES = "without usable files"
 RUNNING_ON = "running on"
 """The beginning of the state of a node whose process cannot be seen from here. The name of its machine follows."""
 
-GO_THERE = "run this command there, in the same container if the cluster was started in one"
+WRONG_HOST_HINT = "run this command there, in the same container if the cluster was started in one"
 
 
-def after_lost_majority(cluster: str) -> str:
+def lost_majority_hint(cluster: str) -> str:
     """Return what to do if the files of a majority of a cluster's members are lost. They cannot be replaced then."""
     return (
         f"raftctl cluster stop {cluster}, then write what is left to a backup: "
@@ -37,13 +37,13 @@ def after_lost_majority(cluster: str) -> str:
     )
 
 
-def after_failed_entry(cluster: str) -> str:
+def failed_entry_hint(cluster: str) -> str:
     """Return what to do if the members of a cluster are unable to apply an entry of the log."""
-    return f"{after_lost_majority(cluster)} --accept-loss"
+    return f"{lost_majority_hint(cluster)} --accept-loss"
 
 
 def _ignore(*_: str) -> None:
-    """Do nothing. The default of `Endpoints.note_leader`."""
+    """Do nothing. The default of `Endpoints.save_leader`."""
 
 
 class Endpoints(Record):
@@ -64,7 +64,7 @@ class Endpoints(Record):
         own_node: the address and the store id of the node that runs this program as a task. A task may send its token
             to this node, also if it is a worker.
         last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
-        note_leader: is called when the client closes, if the known leader has changed. It gets the new address, or an
+        save_leader: is called when the client closes, if the known leader has changed. It gets the new address, or an
             empty string.
         least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
             take this long.
@@ -76,7 +76,7 @@ class Endpoints(Record):
     token: str
     certificates: str
     cluster: str = ""
-    wake: Callable[[str], str] = start_command
+    wake: Callable[[str], str] = local_start_hint
     absent: Callable[[], Mapping[str, str]] = dict
     state: Path | None = None
     failed_entries: Callable[[], Mapping[str, str]] = dict
@@ -92,7 +92,7 @@ class Endpoints(Record):
     def title(self) -> str:
         """Return the cluster's name, or its addresses if it has none, and the number of nodes: ``'test', 3 nodes``."""
         where = repr(self.cluster) if self.cluster else ",".join(address for _, address in self.addresses)
-        return f"{where}, {count_of(len(self.addresses), 'node')}"
+        return f"{where}, {pluralize(len(self.addresses), 'node')}"
 
     @property
     def place(self) -> str:

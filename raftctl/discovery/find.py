@@ -10,8 +10,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
-from raftctl.discovery.endpoints import Endpoints, start_elsewhere
-from raftctl.discovery.target import JOIN_FILE, chosen_address, chosen_join_file, resolve_cluster
+from raftctl.discovery.endpoints import Endpoints, remote_start_hint
+from raftctl.discovery.target import JOIN_FILE, chosen_address, default_join_file, resolve_cluster
 from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import read_small
 from raftd.security import join_file
@@ -63,7 +63,7 @@ def _find(cluster: str | None, address: str | None) -> Endpoints:
         found = load_endpoints(resolve_cluster(cluster))
     elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
         found = _of_task(own_node, _local_cluster_of(addresses))
-    elif file := chosen_join_file():
+    elif file := default_join_file():
         found = _of_join_file(file)
     elif (local := _local_cluster_of(addresses)) is not None:
         found = local
@@ -98,7 +98,7 @@ def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
     """
     store_id, address, path = own_node.split(" ", 2)
     token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")
-    found = local or Endpoints((), token, certificates, wake=start_elsewhere)
+    found = local or Endpoints((), token, certificates, wake=remote_start_hint)
     found = replace(found, certificates=certificates, own_node=(address, int(store_id, 16)))
     return _with_token(replace(found, find_again=partial(_of_task, own_node, local)), token)
 
@@ -110,7 +110,7 @@ def _of_join_file(name: str) -> Endpoints:
         found.addresses,
         found.token,
         found.signing_certificates,
-        wake=start_elsewhere,
+        wake=remote_start_hint,
         join_file=str(path),
         name_in_file=found.cluster,
         find_again=partial(_of_join_file, str(path.absolute())),

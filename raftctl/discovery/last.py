@@ -26,7 +26,7 @@ from raftd.base.replacing import replacing
 _LEADER = "_leader"
 
 
-def note(cluster: str, task_id: str, request_id: str) -> None:
+def save_submission(cluster: str, task_id: str, request_id: str) -> None:
     """Store what was submitted from this terminal: the id of its first task, and its request id.
 
     Args:
@@ -44,8 +44,8 @@ def note(cluster: str, task_id: str, request_id: str) -> None:
             new.write(f"{task_id} {request_id}".encode())
 
 
-def noted(cluster: str) -> tuple[str, str]:
-    """Return the arguments of the last `note` from this terminal; empty strings if there is none."""
+def load_submission(cluster: str) -> tuple[str, str]:
+    """Return the arguments of the last `save_submission` from this terminal; empty strings if there is none."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         file = _file(cluster)
         if file is not None:
@@ -54,7 +54,7 @@ def noted(cluster: str) -> tuple[str, str]:
     return "", ""
 
 
-def note_leader(address: str) -> None:
+def save_leader(address: str) -> None:
     """Store the address of the leader, or an empty one. It is only a hint, so all clusters share one file."""
     with contextlib.suppress(OSError, CliError):  # the hint is optional, so the command must not fail
         state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -62,8 +62,8 @@ def note_leader(address: str) -> None:
             new.write(address.encode())
 
 
-def noted_leader() -> str:
-    """Return the argument of the last `note_leader`; empty if there is none. It can belong to another cluster."""
+def load_leader() -> str:
+    """Return the argument of the last `save_leader`; empty if there is none. It can belong to another cluster."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         return read_small(state_home() / _LEADER).decode()
     return ""

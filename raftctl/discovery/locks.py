@@ -17,12 +17,12 @@ from raftd.errors import ExitCode
 POLL_S = 0.05
 
 
-class Busy(CliError):
+class LockTimeout(CliError):
     """Another process holds the lock. Exit code 6."""
 
 
 @contextlib.contextmanager
-def exclusive(cluster_name: str, timeout_s: float, what: str = "") -> Iterator[None]:
+def lock_cluster(cluster_name: str, timeout_s: float, what: str = "") -> Iterator[None]:
     """Hold the lock of a cluster, so that only one command changes it at a time.
 
     The lock file is not in the cluster's directory. Otherwise ``cluster down`` would delete the file while other
@@ -64,7 +64,7 @@ def _acquire(descriptor: int, what: str, deadline: float) -> None:
         except BlockingIOError:
             if time.monotonic() >= deadline:
                 holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another process"
-                raise Busy(
+                raise LockTimeout(
                     f"{what} is being changed by {holder}",
                     "wait until it has ended, then run this command again",
                     ExitCode.REJECTED,
@@ -80,7 +80,7 @@ def _acquire(descriptor: int, what: str, deadline: float) -> None:
 
 
 @contextlib.contextmanager
-def trying(path: Path, operation: int) -> Iterator[bool]:
+def try_lock(path: Path, operation: int) -> Iterator[bool]:
     """Hold the lock of a data directory if that is possible. Yield False if another process holds it.
 
     Args:

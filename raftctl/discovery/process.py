@@ -55,7 +55,7 @@ def identify(pid: int) -> ProcessIdentity | None:
     return None if looked is None else ProcessIdentity(pid, looked[1])
 
 
-def state_of(identity: ProcessIdentity) -> ProcessState:
+def get_state(identity: ProcessIdentity) -> ProcessState:
     """Return the state of this process; GONE if its pid now belongs to another process."""
     looked = _read_state(identity.pid)
     if looked is None or looked[1] != identity.started:
@@ -68,15 +68,15 @@ def state_of(identity: ProcessIdentity) -> ProcessState:
 
 def is_alive(identity: ProcessIdentity) -> bool:
     """Whether this process runs or is paused."""
-    return state_of(identity) is not ProcessState.GONE
+    return get_state(identity) is not ProcessState.GONE
 
 
-def is_of_this_boot(identity: ProcessIdentity) -> bool:
+def is_from_current_boot(identity: ProcessIdentity) -> bool:
     """Whether the running kernel has certainly started this process, maybe in another container."""
     return LINUX and identity.started.startswith(_boot_id())
 
 
-def is_ending(identity: ProcessIdentity) -> bool:
+def is_exiting(identity: ProcessIdentity) -> bool:
     """Return whether this process was killed or is exiting, but may still use its files and ports.
 
     The kernel needs some time to end a process, above all if the machine is busy or the process uses much memory.
@@ -104,7 +104,7 @@ def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
     return True
 
 
-def wait_gone(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[ProcessIdentity, ...]:
+def wait_for_exit(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[ProcessIdentity, ...]:
     """Wait until all of these processes have ended, at most `timeout_s`. Return those that still run."""
     awaited = tuple(identities)
     deadline = time.monotonic() + timeout_s
@@ -116,28 +116,28 @@ def wait_gone(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[
     return left
 
 
-def marked_with(variable: str, values: Iterable[str]) -> tuple[ProcessIdentity, ...]:
+def find_by_marker(variable: str, values: Iterable[str]) -> tuple[ProcessIdentity, ...]:
     """Return the processes of this user that were started with `variable` set to one of the `values`.
 
     This finds the processes that a node has left behind when it ended. On systems other than Linux, the result is
     empty.
     """
     wanted = set(values)
-    return tuple(identity for identity, found in started_with(variable) if found[variable] in wanted)
+    return tuple(identity for identity, found in find_by_variable(variable) if found[variable] in wanted)
 
 
-def started_with(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, str]]]:
+def find_by_variable(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, str]]]:
     """Yield the processes of this user that were started with this variable, and their environments.
 
     On systems other than Linux, yield nothing.
     """
     for pid in map(int, filter(str.isdigit, os.listdir("/proc") if LINUX else ())):
-        environment = environment_of(pid)
+        environment = read_environment(pid)
         if variable in environment and (identity := identify(pid)) is not None and is_alive(identity):
             yield identity, environment
 
 
-def environment_of(pid: int) -> dict[str, str]:
+def read_environment(pid: int) -> dict[str, str]:
     """Return the variables with which a process was started; none if they cannot be read. Only Linux shows them."""
     try:
         text = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())

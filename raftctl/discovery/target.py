@@ -9,7 +9,7 @@ from raftctl.errors import CliError, UsageError
 
 DEFAULT_CLUSTER = "default"
 
-NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
+NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 """The name of a local cluster, or of one of its nodes."""
 _ADDRESS = r"(?:\w+://)?([\w.-]+:\d+)/?"
 """Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
@@ -32,7 +32,7 @@ def chosen_address(cluster: str | None = None, address: str | None = None) -> st
     """Return the addresses of the cluster that is meant, or None if a local cluster is meant by its name.
 
     This is the only place that decides between the two. An option decides, then RAFTCTL_ADDRESS: in a task, it contains
-    the address of the task's own node. Then `chosen_join_file` decides. `resolve_cluster` finds the name of a local
+    the address of the task's own node. Then `default_join_file` decides. `resolve_cluster` finds the name of a local
     cluster.
 
     Args:
@@ -43,10 +43,10 @@ def chosen_address(cluster: str | None = None, address: str | None = None) -> st
         return address
     if own := os.environ.get("RAFTCTL_ADDRESS"):
         return own
-    return JOIN_FILE + file if (file := chosen_join_file()) else None
+    return JOIN_FILE + file if (file := default_join_file()) else None
 
 
-def chosen_join_file() -> str:
+def default_join_file() -> str:
     """Return RAFTCTL_JOIN_FILE, or else the join file of ``cluster use``; empty if neither applies."""
     if (file := os.environ.get("RAFTCTL_JOIN_FILE", "")) or os.environ.get("RAFTCTL_CLUSTER"):
         return file
@@ -58,7 +58,7 @@ def is_path(cluster: str) -> bool:
     return "/" in cluster or cluster.endswith(".join")
 
 
-def choosing_variable() -> str:
+def find_override_variable() -> str:
     """Return the variable that overrides ``cluster use``; empty if none is set."""
     return next(filter(os.environ.get, ("RAFTCTL_ADDRESS", "RAFTCTL_JOIN_FILE", "RAFTCTL_CLUSTER")), "")
 
@@ -68,19 +68,19 @@ def resolve_cluster(name: str | None = None) -> str:
     # Refuse an empty name, instead of using the default: it usually comes from a shell variable that is not set.
     if name is None:
         name = default_cluster()
-    check_cluster_name(name)
+    validate_cluster_name(name)
     return name
 
 
 def default_cluster() -> str:
     """Return the name of the cluster that commands use if they name none. It may not exist."""
-    chosen = defaults.setting("cluster")
+    chosen = defaults.get_setting("cluster")
     return DEFAULT_CLUSTER if chosen is None else chosen.value
 
 
-def check_cluster_name(name: str) -> None:
+def validate_cluster_name(name: str) -> None:
     """Raise UsageError if a name is not valid. Valid names can be directory names on every system."""
-    if not re.fullmatch(NAME, name):
+    if not re.fullmatch(NAME_PATTERN, name):
         if address := re.fullmatch(_ADDRESS, name):
             raise UsageError(
                 f"{name!r} is an address, not the name of a cluster",

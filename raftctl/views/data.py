@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from raftctl.base.durations import iso
+from raftctl.base.durations import format_iso
 from raftctl.client.models import (
     Accepted,
     Affected,
@@ -71,7 +71,7 @@ def dump_fields(value: Any, **keys: str) -> Data:
         if key := keys.get(name, default_key):
             item = getattr(value, name)
             if is_moment:
-                found[key] = iso(item)
+                found[key] = format_iso(item)
             else:
                 found[key] = item if type(item) in _AS_IT_IS else dump(item)
     return found
@@ -194,7 +194,7 @@ def dump_change(found: Change) -> Data:
     last = found.task.last_attempt if found.task is not None else None
     return {
         "index": found.index,
-        "at": iso(found.time_ms),
+        "at": format_iso(found.time_ms),
         "change": found.change,
         "task_id": found.task.task_id if found.task is not None else None,
         "task": found.task.title if found.task is not None else None,
@@ -212,7 +212,7 @@ def dump_raft_event(found: RaftEvent) -> Data:
     return {
         "index": None,
         **dump_fields(found, event="change", index="entry", at_ms=""),
-        "at": iso(found.at_ms),
+        "at": format_iso(found.at_ms),
     }
 
 

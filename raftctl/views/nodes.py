@@ -5,7 +5,7 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from raftctl.base.text import natural
+from raftctl.base.text import natural_key
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
@@ -37,13 +37,13 @@ def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> 
         for node in directory.require().nodes:
             process = directory.status(node.name)
             row = found.setdefault(node.name, _unknown(node))
-            if process.word == "unknown":  # its host is not asked for this list
+            if process.label == "unknown":  # its host is not asked for this list
                 row |= {"process": "running" if row["answers"] else "unknown", "started_at": None}
                 continue
-            row |= {"process": process.word, "pid": process.pid, "started_at": process.started_at}
-            if process.word != "running":
+            row |= {"process": process.label, "pid": process.pid, "started_at": process.started_at}
+            if process.label != "running":
                 row |= {"raft_role": "unknown", "leads": False}
-    return {name: found[name] for name in sorted(found, key=natural)}
+    return {name: found[name] for name in sorted(found, key=natural_key)}
 
 
 def _known_to_cluster(view: ClusterView) -> dict[str, Data]:

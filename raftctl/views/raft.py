@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.text import count_of, natural, size
+from raftctl.base.text import format_size, natural_key, pluralize
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
 from raftctl.client.reads.cluster_view import with_lost_entries
 from raftctl.client.routing.probe import leading
@@ -30,12 +30,12 @@ def render_status(
         head.append(f"  transferring to {leader.transfer_target}", style="yellow")
     columns = (*_NODES, *_WIDE) if wide else _NODES
     nodes = style.make_table("Nodes", *columns)
-    for name in sorted(infos, key=natural):
+    for name in sorted(infos, key=natural_key):
         nodes.add_row(*_node_cells(infos[name], wide=wide))
-    for name in sorted(silent, key=natural):
+    for name in sorted(silent, key=natural_key):
         nodes.add_row(Text(name, style="bold"), style.colorize("silent"), *["-"] * (len(columns) - 2))
     parts: list[RenderableType] = [head, Text(), nodes]
-    full = sorted((name for name, info in infos.items() if info.disk_full), key=natural)
+    full = sorted((name for name, info in infos.items() if info.disk_full), key=natural_key)
     if full:
         parts += [Text(), Text(f"disk full: {', '.join(full)}; {_without_room(infos, leader)}", style="red")]
     if lost := style.render_log_loss(with_lost_entries(infos.values())):
@@ -73,7 +73,7 @@ def render_members(found: Membership, cluster: str) -> Group:
 def format_snapshot(found: SnapshotTaken) -> str:
     """Return a sentence about a new snapshot."""
     return (
-        f"{found.node}: snapshot of the entries up to {found.index} (term {found.term}, {size(found.size_bytes)}); "
+        f"{found.node}: snapshot of the entries up to {found.index} (term {found.term}, {format_size(found.size_bytes)}); "
         f"the log begins at {found.first_index}"
     )
 
@@ -108,7 +108,7 @@ def _node_cells(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
     ]
     if wide:
         cells += [
-            size(info.snapshot_bytes) if info.snapshot_index is not None else "-",
+            format_size(info.snapshot_bytes) if info.snapshot_index is not None else "-",
             info.voted_for or "-",
             f"{info.fsync_ms:.1f}ms",
             f"{info.fsync_max_ms:.1f}ms",
@@ -140,7 +140,7 @@ def _replication(leader: NodeInfo) -> Table:
         "ACTIVE",
         note=f"according to {leader.name}",
     )
-    for peer in sorted(leader.peers, key=lambda peer: natural(peer.name)):
+    for peer in sorted(leader.peers, key=lambda peer: natural_key(peer.name)):
         table.add_row(
             Text(peer.name, style="bold").append(" learner" if peer.learner else "", style="not bold yellow"),
             str(peer.match_index),
@@ -170,7 +170,7 @@ def _then(member: Member) -> str:
 
 def _count(found: Membership) -> str:
     learners = sum(member.role == "learner" for member in found.members)
-    return count_of(len(found.voters), "voter") + (f", {learners} learning" if learners else "")
+    return pluralize(len(found.voters), "voter") + (f", {learners} learning" if learners else "")
 
 
 def _dash(value: int | None) -> str:

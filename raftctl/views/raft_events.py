@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from rich.console import Group
 from rich.text import Text
 
-from raftctl.base.durations import clock
+from raftctl.base.durations import format_time
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 
 _STYLES = {
@@ -19,7 +19,7 @@ _STYLES = {
 
 def render_event(event: RaftEvent) -> Text:
     """Return a line like ``12:00:00.123  n1 votes for n3 in term 5``."""
-    out = Text(f"{clock(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
+    out = Text(f"{format_time(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
     return out.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
 
 
@@ -38,4 +38,4 @@ def describe_gaps(update: RaftUpdate, shown: Sequence[RaftEvent]) -> Iterator[st
         yield f"note: {why}"
     for node, since_ms in sorted(update.known_since_ms.items()):
         if shown and since_ms > shown[0].at_ms:
-            yield f"note: the events of {node} are known from {clock(since_ms)} on"
+            yield f"note: the events of {node} are known from {format_time(since_ms)} on"

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.client.models import Needs, NodeRow, Task
 from raftd.scheduler.state.model import WHOLE_GPU
 from raftd.scheduler.state.resources import format_gpus, format_memory
@@ -35,7 +35,7 @@ def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
         return sorted(has / need for has, need in zip(sizes(node), needed, strict=True) if need)
 
     def words(slots: float, memory_mib: float, gpus: float) -> str:
-        found = [count_of(int(slots), "slot")] if task.slots > 1 else []
+        found = [pluralize(int(slots), "slot")] if task.slots > 1 else []
         found += [f"{format_memory(memory_mib)} of memory"] if wanted.memory_mib else []
         found += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if wanted.milli_gpus else []
         return " and ".join(found)

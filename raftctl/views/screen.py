@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 from rich.text import Text
 
-from raftctl.base.durations import without_fraction
-from raftctl.base.text import count_of, printable
+from raftctl.base.durations import format_whole_seconds
+from raftctl.base.text import pluralize, sanitize
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import NodeRow, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
@@ -81,7 +81,7 @@ def render_screen(
     words = build_headline(view, now - history.led_at_ms)
     if problem is not None:
         words = (
-            Text(f"The cluster has not answered for {without_fraction(since_ms)}.", "bold red"),
+            Text(f"The cluster has not answered for {format_whole_seconds(since_ms)}.", "bold red"),
             STALE_NOTICE,
         )
         view = replace(view, problem=Unavailable(problem))
@@ -116,7 +116,7 @@ def render_screen(
     seconds = min(max(columns - 56 - name_width, 5), RETENTION_S)
     answering = replace(view, infos={}) if problem else view
     body = _nodes(answering, history, rows["Nodes"], columns, seconds, now, since_ms)
-    voters = f"{found.quorum.up} of {count_of(found.quorum.voters, 'voter')}"
+    voters = f"{found.quorum.up} of {pluralize(found.quorum.voters, 'voter')}"
     note = f"{'old' if problem else 'no leader' if old else voters}; last {seconds} s"
     drawn = [head, *_frame("Nodes", note, body, columns, rows["Nodes"])]
     if warnings := [Text(problem, "red")] if problem else status.render_warnings(view):
@@ -211,8 +211,8 @@ def _log(history: History, rows: int, width: int, now: int) -> list[Text]:
 
 def _cell(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:
     """Return a text without control characters, and shorten or pad it to this many columns."""
-    made = Text.assemble(printable(text) if isinstance(text, str) else text)
-    made.plain = printable(made.plain)
+    made = Text.assemble(sanitize(text) if isinstance(text, str) else text)
+    made.plain = sanitize(made.plain)
     if width is not None:
         made.pad_left(max(width - made.cell_len, 0) * right)
         made.truncate(width, overflow="ellipsis", pad=True)

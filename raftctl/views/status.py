@@ -19,9 +19,9 @@ from msgspec import field
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftctl.base.durations import ago, between, clock, format_duration, without_fraction
+from raftctl.base.durations import format_age, format_duration, format_span, format_time, format_whole_seconds
 from raftctl.base.record import Record
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
 from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
 from raftctl.client.process.user import current_user
@@ -166,13 +166,13 @@ def render_nodes(
     def cells(node: NodeRow) -> tuple[str | Text, ...]:
         notes = list(list_warnings(view, node))
         if node.name in gone:
-            time = f" {without_fraction(gone_ms[node.name])}" if gone_ms and node.name in gone_ms else ""
+            time = f" {format_whole_seconds(gone_ms[node.name])}" if gone_ms and node.name in gone_ms else ""
             left_ms = None if view.problem else node.lease_left_ms  # only a leader starts tasks
             notes = [_starts_again(left_ms, ran[node.name], since_ms), *notes] if ran[node.name] else notes
             colour = "dim" if gone[node.name] == "stopped" else "red"
             return Text(gone[node.name] + time, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
-            notes.append(f"last seen {without_fraction((node.last_seen_ms or 0) + since_ms)} ago")
+            notes.append(f"last seen {format_whole_seconds((node.last_seen_ms or 0) + since_ms)} ago")
         role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
         busy = f"{node.slots - node.slots_free}/{node.slots}"
         return (
@@ -190,7 +190,7 @@ def _starts_again(lease_left_ms: int | None, task_ids: Sequence[str], since_ms: 
     tasks = f"{len(task_ids)} tasks start" if task_ids[1:] else f"{task_ids[0]} starts"
     if lease_left_ms is None:
         return f"{tasks} again later"
-    return f"{tasks} again in {without_fraction(max(lease_left_ms - since_ms, 1) + 999)}"
+    return f"{tasks} again in {format_whole_seconds(max(lease_left_ms - since_ms, 1) + 999)}"
 
 
 def render_jobs(
@@ -200,7 +200,7 @@ def render_jobs(
 
     def cells(row: JobRow) -> tuple[str | Text, ...]:
         ended = row.total - row.pending - row.running
-        title, done = Text(printable(row.task)), render_bar(ended / row.total, bar_width, style.BUSY_COLOUR)
+        title, done = Text(sanitize(row.task)), render_bar(ended / row.total, bar_width, style.BUSY_COLOUR)
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
         why = "paused" if row.paused else "" if row.running else _why(view, details, row.job_id, now)
         left = "" if row.left_ms is None or view.problem else f"{format_eta(row.left_ms)} left"
@@ -230,7 +230,7 @@ def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
     count, why = count_standalone(view.status), _why(view, details, "", now)
     if count == 0 or not (count or why):
         return Text()
-    tasks = count_of(count, "single task") if count else "Single tasks"
+    tasks = pluralize(count, "single task") if count else "Single tasks"
     return Text.assemble(f"{tasks} wait{'s' * (count == 1)}{': ' * bool(why)}", (why, "yellow"))
 
 
@@ -292,12 +292,12 @@ def render_executing(view: ClusterView, details: Details, since_ms: int = 0, *, 
         percent = "" if wide or row.progress is None else f"  {row.progress:.0%}"
         remark = "stopping: " if row.stopping else f"attempt {row.attempt}: " * (row.attempt > 1)
         return (
-            *(Text(row.node, "bold"), row.task_id, without_fraction(row.elapsed_ms + since_ms)),
+            *(Text(row.node, "bold"), row.task_id, format_whole_seconds(row.elapsed_ms + since_ms)),
             *(row.owner or "-", str(slots[row.task_id])),
             format_memory(needs.memory_mib) if needs.memory_mib else absent,
             format_gpus(needs.milli_gpus) if needs.milli_gpus else absent,
             style.render_progress(row.progress, row.message[:24]),
-            Text.assemble((remark, "yellow"), printable(row.task), (percent, "dim")),
+            Text.assemble((remark, "yellow"), sanitize(row.task), (percent, "dim")),
         )
 
     columns: dict[str, str | bool] = {
@@ -334,9 +334,9 @@ def render_failed(view: ClusterView, now: int) -> Section:
         (
             task.task_id,
             "-" if task.last_attempt is None else task.last_attempt.node,
-            clock(task.finished_at_ms),
+            format_time(task.finished_at_ms),
             truncate_title(task, MAX_TITLE),
-            Text(printable(shorten_reason(task.reason)), style="red"),
+            Text(sanitize(shorten_reason(task.reason)), style="red"),
         )
         for task in list_recent_failures(view, now)
     ]
@@ -373,7 +373,7 @@ def _waiting(task: Task, now: int) -> str:
     if task.not_before_ms is not None and task.not_before_ms > now:
         what = "retry" if task.attempts else "starts"
         return f"{what} in {format_duration(task.not_before_ms - now)}"
-    return ago(task.submitted_at_ms, now).removesuffix(" ago")
+    return format_age(task.submitted_at_ms, now).removesuffix(" ago")
 
 
 def render_schedules(view: ClusterView, details: Details) -> Section:
@@ -403,8 +403,8 @@ def render_recent(view: ClusterView, details: Details, now: int) -> Section:
             task.task_id,
             style.colorize(str(task.state)),
             last.node if (last := task.last_attempt) is not None else "-",
-            between(last.started_at_ms, last.ended_at_ms) if last is not None else "-",
-            clock(task.finished_at_ms),
+            format_span(last.started_at_ms, last.ended_at_ms) if last is not None else "-",
+            format_time(task.finished_at_ms),
             task.owner or "-",
             task.title,
         )
@@ -475,7 +475,7 @@ _STYLES = {
 
 def render_change(change: Change) -> Text:
     """Return a line like ``12:00:00  t17  running    on n3  render-tile 42, attempt 1, token 1.57``."""
-    out = Text(clock(change.time_ms), style="dim")
+    out = Text(format_time(change.time_ms), style="dim")
     what = change.task.task_id if change.task is not None else change.node or "-"
     message = change.message
     if change.change.startswith("job_"):
@@ -493,10 +493,10 @@ def render_change(change: Change) -> Text:
         details.append(message)
     if change.by and change.by not in message:  # the reason of a cancelled task contains the name
         details.append(f"by {change.by}")
-    return out.append("  " + printable("; ".join(details)) if details else "")
+    return out.append("  " + sanitize("; ".join(details)) if details else "")
 
 
 def render_notice(text: str, now: int) -> Text:
     """Return a line about ``--watch`` itself, for example that its connection to a node was lost."""
-    out = Text(clock(now), style="dim").append(f"  -      {'watch':<10}", style="yellow")
-    return out.append(f"  {printable(text)}")
+    out = Text(format_time(now), style="dim").append(f"  -      {'watch':<10}", style="yellow")
+    return out.append(f"  {sanitize(text)}")

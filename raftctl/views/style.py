@@ -14,7 +14,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
 
@@ -113,7 +113,7 @@ class _FittingTable(Table):
         """Return an upper bound for the width of the table, in characters."""
 
         def width(cell: RenderableType) -> int:
-            return cell_len(printable(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
+            return cell_len(sanitize(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
 
         return sum(
             max(column.min_width or 0, width(column.header), *map(width, column.cells)) + _GAP
@@ -171,11 +171,11 @@ class SafeConsole(Console):
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string, such as a cell of a table, to a `Text` without control characters."""
-        return super().render_str(printable(text), **options)
+        return super().render_str(sanitize(text), **options)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         """Render an object; rich calls this also for what is inside tables and groups."""
-        if isinstance(renderable, Text) and (safe := printable(renderable.plain)) != renderable.plain:
+        if isinstance(renderable, Text) and (safe := sanitize(renderable.plain)) != renderable.plain:
             renderable = renderable.copy()
             renderable.plain = safe
         segments = super().render(renderable, options)

@@ -13,8 +13,8 @@ from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.durations import ago, between, format_duration, iso
-from raftctl.base.text import count_of, printable, size
+from raftctl.base.durations import format_age, format_duration, format_iso, format_span
+from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.client.models import (
     Attempt,
     AttemptOutcome,
@@ -65,7 +65,7 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         last.node if last is not None else "-",
         str(last.number) if last is not None else "-",
         format_run_time(last, now) if last is not None else "-",
-        ago(task.submitted_at_ms, now),
+        format_age(task.submitted_at_ms, now),
     )
     columns = list(zip(_COLUMNS, cells, strict=True))
     if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
@@ -78,8 +78,8 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
             f"{cell:<{column - 1}} ", style=style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
         )
     if owner_width:
-        out.append(printable(task.owner or "-").ljust(owner_width))
-    out.append(printable(task.title))
+        out.append(sanitize(task.owner or "-").ljust(owner_width))
+    out.append(sanitize(task.title))
     out.truncate(width, overflow="ellipsis")
     return out
 
@@ -115,7 +115,7 @@ def _run_with_state(schedule: Schedule) -> str:
 def summarize_files(tasks: Sequence[Task], count: int = 0) -> str:
     """Return the number and the size of the files that tasks have returned: ``3 files (1.2 MiB)``."""
     sizes = [ref.size_bytes for task in tasks for ref in task.output_files.values()]
-    return f"{count_of(count or len(sizes), 'file')} ({size(sum(sizes))})"
+    return f"{pluralize(count or len(sizes), 'file')} ({format_size(sum(sizes))})"
 
 
 def format_outcome(task: Task) -> str:
@@ -128,7 +128,7 @@ def format_outcome(task: Task) -> str:
             text += f" in {format_duration(last.ended_at_ms - last.started_at_ms)}"
     if task.output_files:
         text += f" and returned {summarize_files([task])}"
-    reason = printable(task.reason)
+    reason = sanitize(task.reason)
     if option := suggest_mem_flag([task]):
         reason = reason.replace(option, f": raftctl retry {task.task_id}{option}")
     return f"{text}: {reason}" if reason else text
@@ -137,8 +137,8 @@ def format_outcome(task: Task) -> str:
 def format_run_time(attempt: Attempt, now: int) -> str:
     """Return how long an attempt ran; while it runs, the time since it got its slot."""
     if attempt.outcome is AttemptOutcome.RUNNING:
-        return between(attempt.started_at_ms or attempt.occupied_at_ms, now)
-    return between(attempt.started_at_ms, attempt.ended_at_ms)
+        return format_span(attempt.started_at_ms or attempt.occupied_at_ms, now)
+    return format_span(attempt.started_at_ms, attempt.ended_at_ms)
 
 
 def stack(parts: Sequence[RenderableType]) -> Group:
@@ -161,14 +161,17 @@ def render_task(task: Task, now: int) -> Group:
             "paused",
             f"until `raftctl resume {task.task_id}`" if task.paused and not task.state.terminal else None,
         ),
-        ("reason", Text(printable(task.reason), style="red") if task.reason else None),
+        ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
         ("retried as", task.replaced_by),
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next date", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
         ("submitted by", _submitter(task) or None),
-        ("run of", f"{task.schedule_id} for {iso(task.scheduled_at_ms)}" if task.schedule_id else None),
+        (
+            "run of",
+            f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None,
+        ),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
@@ -193,7 +196,9 @@ def render_task(task: Task, now: int) -> Group:
         ("input files", _lines(_input_names(task))),
         (
             "output files",
-            _lines(f"{name}  {size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())),
+            _lines(
+                f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())
+            ),
         ),
     ]
     stale = style.render_staleness(task.read)
@@ -262,7 +267,7 @@ def render_jobs(found: Sequence[Job], now: int) -> Table:
             if is_cancelled or one.paused
             else style.render_progress(one.ended / one.total if one.total else 1.0),
             *(str(count) if count else "-" for count in counts),
-            ago(one.submitted_at_ms, now),
+            format_age(one.submitted_at_ms, now),
             *([one.owner or "-"] if owner else []),
             one.title or one.name or one.kind or "graph",
         )
@@ -293,7 +298,7 @@ def render_job(found: Job, now: int, failed: Sequence[FailureGroup] = ()) -> Ren
             ("paused", f"until `raftctl resume {found.job_id}`" if found.paused else None),
             ("failures", _lines(failures.format_groups(failed))),
             ("max failures", str(found.max_failures) if found.max_failures else None),
-            ("at once", f"at most {count_of(found.max_running, 'task')}" if found.max_running else None),
+            ("at once", f"at most {pluralize(found.max_running, 'task')}" if found.max_running else None),
             ("submitted", _moment(found.submitted_at_ms, now)),
             ("finished", _moment(found.finished_at_ms, now) if found.finished_at_ms else None),
             *_usage(found.usage, " in one task", " in all"),
@@ -326,7 +331,7 @@ def _command(found: Task | Job) -> tuple[str, Segments | None]:
 
 def _quoted(word: str) -> str:
     """Quote a word for a shell. One with control characters, such as a line break, needs the form ``$'...'``."""
-    if printable(word) == word:
+    if sanitize(word) == word:
         return shlex.quote(word)
     escaped = word.encode(errors="surrogateescape").decode("latin-1").encode("unicode_escape").decode()
     return "$'" + escaped.replace("'", r"\'") + "'"
@@ -350,7 +355,7 @@ def _fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
 
 
 def _moment(ms: int | None, now: int) -> str:
-    return f"{ago(ms, now)}  ({iso(ms)})" if ms is not None else "-"
+    return f"{format_age(ms, now)}  ({format_iso(ms)})" if ms is not None else "-"
 
 
 def _input_names(task: Task) -> list[str]:
@@ -386,7 +391,7 @@ def render_explanation(found: Explanation) -> RenderableType:
     parts: list[RenderableType] = [
         *([stale] if stale is not None else []),
         head,
-        Text(printable(task.title), style="dim"),
+        Text(sanitize(task.title), style="dim"),
     ]
     if found.waits:
         parts.append(Text())
@@ -433,9 +438,9 @@ def render_blobs(found: Sequence[BlobStat]) -> Table:
     for blob in found:
         made.add_row(
             blob.blob.digest[:12],
-            size(blob.blob.size_bytes),
+            format_size(blob.blob.size_bytes),
             str(blob.user_count),
             " ".join(blob.holders) or "lost",
-            printable(" ".join(blob.names)) or "-",
+            sanitize(" ".join(blob.names)) or "-",
         )
     return made

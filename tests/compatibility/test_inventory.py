@@ -6,7 +6,7 @@ If one of these tests fails, restore the old name or value. Do not change the fi
 import pytest
 from typer.main import get_command
 
-from raftctl.cli.root import command
+from raftctl.cli.root import get_root
 from raftd.app.cli import app
 from tests.compatibility import inventory
 from tests.compatibility.inventory import Inventory, find_violations, load_fixture
@@ -44,7 +44,7 @@ def test_entry_points_that_a_running_node_spawns() -> None:
 
 
 def test_commands_and_options() -> None:
-    commands = [*inventory.commands("raftctl", command()), *inventory.commands("raftd", get_command(app))]
+    commands = [*inventory.commands("raftctl", get_root()), *inventory.commands("raftd", get_command(app))]
     assert_compatible("cli", dict(commands))
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from raftctl.discovery.endpoints import Endpoints
-from raftctl.discovery.process import ProcessIdentity, marked_with, send_signal, wait_gone
+from raftctl.discovery.process import ProcessIdentity, find_by_marker, send_signal, wait_for_exit
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
 from tests.support import wait_until
@@ -200,7 +200,7 @@ class ProcessCluster:
 
     def processes(self) -> tuple[ProcessIdentity, ...]:
         """Return all running processes of the cluster: its nodes, and everything that they have started (Linux)."""
-        return marked_with("XDG_STATE_HOME", [str(self.home)])
+        return find_by_marker("XDG_STATE_HOME", [str(self.home)])
 
 
 ClusterFactory = Callable[..., ProcessCluster]
@@ -325,7 +325,7 @@ def take_down(home: Path) -> None:
     """Take down every cluster of a state directory; fail if one of their processes is left."""
     any_cluster = ProcessCluster("test", home)
     down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
-    left = wait_gone(any_cluster.processes(), 5)
+    left = wait_for_exit(any_cluster.processes(), 5)
     for identity in left:
         send_signal(identity, signal.SIGKILL)
     assert down.code == 0, down

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.discovery.process import ProcessIdentity, is_alive, marked_with
+from raftctl.discovery.process import ProcessIdentity, find_by_marker, is_alive
 from tests.e2e.conftest import ProcessCluster, shell
 from tests.support import wait_until
 
@@ -39,7 +39,7 @@ def attempt_pid(directory: Path, attempt: int) -> int:
 
 def slots_of(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
     """Return the processes of a node's slots and their supervisor. An environment variable marks all of them."""
-    marked = marked_with("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
+    marked = find_by_marker("RAFTD_SLOT_OF", [cluster.of_raft()[node]["store_id"]])
     return tuple(
         one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
     )

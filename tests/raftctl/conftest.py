@@ -55,7 +55,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
-    monkeypatch.setattr(kinds, "LOOK_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(kinds, "PROBE_TIMEOUT_S", 10.0)
 
 
 @pytest.fixture

@@ -171,9 +171,9 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         "pid.json": Reader(
             "raftctl/c/n1/pid.json",
             b'{"pid": 1, "started": "2", "started_at": ""}',
-            lambda _: local.running("n1"),
+            lambda _: local.live_process("n1"),
         ),
-        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_cuts()),
+        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_partitions()),
         "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
         "backup": Reader("b", WHOLE, check_restorable, in_node=True),
         "about.json in a backup": Reader(

@@ -14,8 +14,8 @@ for module in (
     "raftd.security.certificates",
 ):
     importlib.import_module(module)
-for command in root.WORDS:
-    root.command().get_command(None, command)
+for command in root.COMMANDS:
+    root.get_root().get_command(None, command)
 proto_mapper.validate_mappers()  # otherwise each command would spend a fifth of its time building converters
 # Each command is a fork and shares the memory of this process. Without `freeze`, a garbage collection in the command
 # would write to all these objects, and the kernel would have to copy them.

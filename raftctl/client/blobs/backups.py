@@ -11,7 +11,7 @@ from raftctl.client import errors
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.errors import naming_file
+from raftctl.errors import attach_filename
 from raftd.errors import StorageError
 from raftd.pb import admin_pb2 as admin
 
@@ -50,7 +50,7 @@ async def write_backup(
         check_replaceable(
             path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
         )
-    with naming_file(path), create_backup(path) as file:
+    with attach_filename(path), create_backup(path) as file:
         await _receive(router, file, request, silence_s)
         backup = await asyncio.to_thread(finish_backup, file)
         if backup.about.version == "0.4.0":

@@ -10,7 +10,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client.errors import PathRefused
 from raftctl.client.models import Submission, Task, Value
 from raftctl.client.placeholders import fill, from_utf8, placeholder_regex, placeholders
@@ -70,7 +70,7 @@ class Destination:
         values = submission.array.values_at(index or 0) if submission.array else ()
         root, *outputs = (from_utf8(fill(text, index, values)) for text in (into, *submission.outputs))
         if index is None:
-            root = root.replace("{}", f"t{number_of(task_id)}")  # only the number comes from the cluster
+            root = root.replace("{}", f"t{parse_id(task_id)}")  # only the number comes from the cluster
         return cls(task_id, Path(root), outputs=outputs)
 
     def path_of(self, name: str) -> Path | None:

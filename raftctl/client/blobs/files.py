@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 
-from raftctl.base.arguments import checked_methods
+from raftctl.base.arguments import validate_methods
 from raftctl.client import errors, wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
-from raftctl.errors import naming_file
+from raftctl.errors import attach_filename
 from raftd.base.replacing import replacing
 from raftd.scheduler.state.file_names import (
     INLINE_BYTES,
@@ -57,7 +57,7 @@ __all__ = [
 _LEFT_OUT = {".git", ".venv", "__pycache__"}
 
 
-@checked_methods()
+@validate_methods()
 class FileTransfers(BlobStore):
     """The methods of `AsyncClient` for the files of tasks."""
 
@@ -183,7 +183,7 @@ class FileTransfers(BlobStore):
                 await self._receive(ref, file)
             return
         with TemporaryFile() as archive:  # it has no name, so nothing is left if this process is killed
-            with naming_file(Path(gettempdir())):
+            with attach_filename(Path(gettempdir())):
                 await self._receive(ref, archive)
                 archive.flush()
             prefix, title = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"

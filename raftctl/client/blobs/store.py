@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from raftctl.base.arguments import checked_methods
+from raftctl.base.arguments import validate_methods
 from raftctl.client import errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
@@ -24,7 +24,7 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 _LOOK = "raftctl blob list"  # shows whether a change of names or blobs took effect
 
 
-@checked_methods()
+@validate_methods()
 class BlobStore:
     """The methods of `AsyncClient` for blobs.
 

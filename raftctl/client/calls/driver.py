@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.client import errors, pickling
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls import core as call_core
@@ -111,7 +111,7 @@ class CallDriver:
         return len(self._inbox) + len(self._core.calls)
 
     def __str__(self) -> str:
-        state = "closed" if self._closed else f"{count_of(self.pending_count, 'call')} under way"
+        state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} under way"
         return f"{self._title}: {state}"
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:

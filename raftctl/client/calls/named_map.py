@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from raftctl.base.identifiers import number_of
+from raftctl.base.identifiers import parse_id
 from raftctl.client import errors, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import FIRST_PAUSE_S, LONGEST_PAUSE_S, MAX_IN_FLIGHT, CallDriver
@@ -149,7 +149,7 @@ class NamedMap:
         for task in tasks:
             self._open[task.array_index or 0].task_id = task.task_id
             if task.job_id and task.job_id != self._job_id:
-                self._job_id, self._first_number = task.job_id, number_of(task.task_id)
+                self._job_id, self._first_number = task.job_id, parse_id(task.task_id)
         self._start(partial(self._resume, tasks))
 
     def cancel(self) -> None:
@@ -284,13 +284,13 @@ class NamedMap:
         return unended, index
 
     def _take(self, task: Task) -> None:
-        index, number = task.array_index or 0, number_of(task.task_id)
+        index, number = task.array_index or 0, parse_id(task.task_id)
         self._seen.add(index)
         if index in self._unwanted:
             self._unwanted.remove(index)
             self._calls.cancel_id(task.task_id)
         future = self._open.get(index)
-        if future is None or number < number_of(future.task_id or task.task_id):
+        if future is None or number < parse_id(future.task_id or task.task_id):
             return
         future.task_id = task.task_id
         if task.state is TaskState.RUNNING:

@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.client.calls.futures import Future
 from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
@@ -120,7 +120,7 @@ class CallProgress:
         self._alive = weakref.WeakSet(futures)
         self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
         self._lost: list[None] = []  # the same for calls whose end is unknown
-        self._line = TaskProgress(count_of(self._total, "call"), self._total)
+        self._line = TaskProgress(pluralize(self._total, "call"), self._total)
         for future in futures:
             future._on_end(self._note_end)
 

@@ -16,7 +16,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from raftctl.base.record import Record
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
@@ -79,7 +79,7 @@ class ClusterView(Record):
             "lost": self.status.lost_blobs,
             "with too few copies": self.status.blobs_with_too_few_copies,
         }
-        return ", ".join(f"{count_of(count, 'blob')} {what}" for what, count in counts.items() if count)
+        return ", ".join(f"{pluralize(count, 'blob')} {what}" for what, count in counts.items() if count)
 
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:

@@ -16,8 +16,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import aclosing, suppress
 from typing import Protocol
 
-from raftctl.base.durations import ago
-from raftctl.base.identifiers import is_job, number_of
+from raftctl.base.durations import format_age
+from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
 from raftctl.client.models import Affected, ArrayRange, Job, Task, TaskState, WhoAmI, now_ms
@@ -214,7 +214,7 @@ async def newest(
                 found = task
                 break
             found = found or task  # in case its job was purged
-    after = 0 if found is None or _is_retry_in_array(found) else number_of(found.task_id)
+    after = 0 if found is None or _is_retry_in_array(found) else parse_id(found.task_id)
     async with aclosing(client.jobs(owner=owner, newest_first=True, limit=MAX_JOBS, stale=stale)) as jobs:
         async for job in jobs:
             if _last_task(job) < after:
@@ -263,7 +263,9 @@ async def _with_unfinished(client: Reader, latest: Task | Job, *, runs: bool, st
         unfinished=tuple(map(id_of, sorted(found, key=lambda one: (_is_running(one), -_last_task(one))))),
         ignored=frozenset(id_of(one) for one in others if _is_cancelled(one)),
         last_task=_last_task(latest),
-        age=ago(ended_ms, now) if ended_ms and now - ended_ms > OLD_MS and ident == id_of(latest) else "",
+        age=format_age(ended_ms, now)
+        if ended_ms and now - ended_ms > OLD_MS and ident == id_of(latest)
+        else "",
     )
 
 
@@ -283,7 +285,7 @@ async def _outside_of_jobs(
         left[job.job_id] = unfinished.intersection(await client.current_task_ids(job.job_id, stale=stale))
         for task_id in left[job.job_id]:
             if (
-                number_of(task_id) >= job.first_task_id
+                parse_id(task_id) >= job.first_task_id
             ):  # cancelling a job leaves the older tasks that it reuses
                 single.pop(task_id, None)
     return [*single.values()], {one for one, ids in left.items() if ids and ids <= left.get(latest, set())}
@@ -291,7 +293,7 @@ async def _outside_of_jobs(
 
 def _last_task(found: Task | Job) -> int:
     return (
-        number_of(found.task_id)
+        parse_id(found.task_id)
         if isinstance(found, Task)
         else found.first_task_id + found.total - found.reused_count - 1
     )
@@ -418,7 +420,7 @@ class Awaited:
             client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
         ) as tasks:
             async for task in tasks:  # also those that have come and failed during the last round
-                if number_of(task.task_id) <= before.last_task:
+                if parse_id(task.task_id) <= before.last_task:
                     break
                 if not task.cron and (not _is_retry_in_array(task) or task.task_id in meant.unfinished):
                     ids.append(_submission_of(task))
@@ -475,7 +477,7 @@ async def _last_job(client: Reader, *, stale: bool) -> Resolution:
 
 async def _noted_task(client: Reader, *, stale: bool) -> tuple[Task | None, list[str]]:
     """Return the task that was submitted last from this terminal, or None, and those that came back with it."""
-    ids, request_id = last.noted(client.place)
+    ids, request_id = last.load_submission(client.place)
     if not ids:
         return None, []
     task_id, *revived = [one.newest for one in await find(client, ids.split(","))]

@@ -11,11 +11,11 @@ from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import (
-    GO_THERE,
     NO_FILES,
     RUNNING_ON,
-    after_failed_entry,
-    after_lost_majority,
+    WRONG_HOST_HINT,
+    failed_entry_hint,
+    lost_majority_hint,
 )
 from raftd.errors import Remedy
 
@@ -44,7 +44,7 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
     )
     message = f"{message}; {known}" if known else message
     if RUNNING_ON in known:
-        return errors.NodeUnreachable(message, GO_THERE)
+        return errors.NodeUnreachable(message, WRONG_HOST_HINT)
     if router.endpoints.failed_entries():
         return _after_failed_entry(errors.NodeUnreachable, message, router)
     return errors.NodeUnreachable(message, try_)
@@ -52,7 +52,7 @@ def no_node_answers(router: Router) -> errors.NodeUnreachable:
 
 def _after_failed_entry(kind: type[E], message: str, router: Router) -> E:
     """Return the error for a cluster that has stopped because its members were unable to apply an entry."""
-    error = kind(message, after_failed_entry(router.endpoints.cluster))
+    error = kind(message, failed_entry_hint(router.endpoints.cluster))
     error.remedy = Remedy.RECOVER
     return error
 
@@ -91,7 +91,7 @@ async def _explained(router: Router, failure: errors.Unavailable) -> errors.Raft
         if len(voters) - len(lost) <= len(voters) // 2:
             return errors.MajorityLost(
                 f"{problem}; the files of {', '.join(lost)} are lost, and a lost majority cannot be replaced",
-                after_lost_majority(router.endpoints.cluster),
+                lost_majority_hint(router.endpoints.cluster),
             )
         return errors.NoQuorum(
             problem, router.endpoints.wake(next(name for name in down if name not in lost))

@@ -14,7 +14,7 @@ from rich.text import Text
 from raftctl.base.durations import parse_duration_ms
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, progress, say
+from raftctl.cli.output import emit, notify, progress
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status
 from raftctl.cluster.launcher import Launcher
@@ -68,7 +68,7 @@ async def bench(
         if launcher is not None:
             _check_failover(status)
         if status.pending or status.running:
-            say(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
+            notify(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
         chosen, skipped = _select_measurements(status, names or (), is_local=options.address is None)
         share_s = duration_s / (len(chosen) + kill_leader)
         bench = Workbench(client)

@@ -10,10 +10,10 @@ from typing import Annotated
 
 import typer
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, say
+from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
@@ -26,7 +26,7 @@ from raftctl.commands.node.eligibility import drain_for_restart
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.discovery.target import choosing_variable, is_path, resolve_cluster
+from raftctl.discovery.target import find_override_variable, is_path, resolve_cluster
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -168,10 +168,10 @@ async def up(
     restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
     with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
         await _report(options, launcher, launcher.up(request, wait=wait))
-    if not options.machine:
+    if not options.for_scripts:
         runs_programs = "shell" in launcher.directory.require().options.allow
         first = ("raftctl run echo hello" if runs_programs else "raftctl submit noop --wait", *FIRST_COMMANDS)
-        say(options, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
+        notify(options, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
 
 
 def _on_hosts(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
@@ -328,7 +328,7 @@ async def use(
         known = ", ".join(cluster_names()) or "none yet"
         raise CliError(f"there is no local cluster {chosen!r}", f"one of: {known}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", chosen)
-    variable = choosing_variable()
+    variable = find_override_variable()
     meant = os.environ.get(variable, chosen)
     if meant == chosen:
         done = f"commands now use {chosen}"
@@ -336,7 +336,7 @@ async def use(
         done = f"{chosen} is chosen, but commands in this shell still use {meant}, because {variable} is set"
     emit(options, {"cluster": chosen}, [chosen], lambda: done)
     if meant != chosen:
-        say(options, f"try: unset {variable}")
+        notify(options, f"try: unset {variable}")
 
 
 app.command()(conditions.wait)
@@ -348,9 +348,9 @@ async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[S
     outcome = await start
     took_s, directory = time.monotonic() - began_s, launcher.directory
     record = directory.require()
-    size = count_of(len(record.members), "node")
+    size = pluralize(len(record.members), "node")
     workers = {node.name for node in record.workers} - {one.node for one in outcome.failures}
-    size += f" and {count_of(len(workers), 'worker')}" if workers else ""
+    size += f" and {pluralize(len(workers), 'worker')}" if workers else ""
     if outcome.created:
         done = f"{size} up in {took_s:.1f} s"
     elif outcome.started:
@@ -358,7 +358,7 @@ async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[S
     else:
         done = "started nothing" if outcome.failures else f"already running, {size}"
     for warning in _warnings(record, outcome):
-        say(options, f"warning: {warning}")
+        notify(options, f"warning: {warning}")
     value = {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,

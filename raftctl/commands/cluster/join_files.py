@@ -12,7 +12,7 @@ from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, say
+from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError, Unauthenticated
 from raftctl.client.models import TaskState
@@ -22,8 +22,8 @@ from raftctl.cluster.join_files import Backup
 from raftctl.cluster.up_options import ALLOW_NONE, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
-from raftctl.discovery.target import check_cluster_name
-from raftctl.errors import UsageError, naming_file
+from raftctl.discovery.target import validate_cluster_name
+from raftctl.errors import UsageError, attach_filename
 from raftd.security import join_file
 
 AllowOnly = Annotated[
@@ -59,7 +59,7 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --allow python
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
-    check_cluster_name(name)
+    validate_cluster_name(name)
     kinds, backup = _allowed(allow), verify_backup(options, from_, elsewhere=True, accept_loss=accept_loss)
     written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
     files, members = list(written), list(written.values())
@@ -73,11 +73,11 @@ async def prepare(
         map(str, files),
         lambda: "\n".join(f"{row['file']}  for the machine at {row['address']}" for row in rows),
     )
-    if not options.machine:
-        say(options, "each node uses its port and the next one; a firewall must let both through")
+    if not options.for_scripts:
+        notify(options, "each node uses its port and the next one; a firewall must let both through")
         beside = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
-        say(options, f"try: copy each file to its machine{beside}, and run there: {command}")
+        notify(options, f"try: copy each file to its machine{beside}, and run there: {command}")
 
 
 def verify_backup(
@@ -97,12 +97,14 @@ def verify_backup(
 
     if elsewhere and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
-    with interrupts.raising():
+    with interrupts.interruptible():
         found = check_restorable(path, accept_loss=accept_loss)
     if found.lost_task_count:
-        say(options, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks")
+        notify(
+            options, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks"
+        )
     if elsewhere and found.one_machine and found.about.pending + found.about.running:
-        say(
+        notify(
             options,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
             "cancel them, and submit them again",
@@ -146,7 +148,7 @@ async def invite(
         own.for_invitation(name, role, token, format_members(membership), allowed),
         signing_certificates=membership.certificates,
     )
-    with naming_file(file):
+    with attach_filename(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     until = f"for {format_duration(duration_ms)}" if duration_ms else f"until raftctl cluster uninvite {name}"
@@ -156,8 +158,8 @@ async def invite(
         [str(file)],
         lambda: f"{file}  for {owner}, valid {until}",
     )
-    if not options.machine:
-        say(options, f"try: {content.command(str(file))}")
+    if not options.for_scripts:
+        notify(options, f"try: {content.command(str(file))}")
 
 
 def find_join_file(options: GlobalOptions) -> Path:
@@ -202,7 +204,7 @@ async def uninvite(
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
         at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
-        say(options, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
+        notify(options, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
@@ -210,12 +212,12 @@ async def uninvite(
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
         ]
         if ended:
-            say(options, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
+            notify(options, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
         if not workers and [task async for task in unfinished]:
             listing = f"raftctl -q task list --owner {name} --state pending --state running"
-            say(options, f"note: the tasks of {name} are not cancelled")
-            say(options, f"to cancel them: raftctl cancel $({listing})")
+            notify(options, f"note: the tasks of {name} are not cancelled")
+            notify(options, f"to cancel them: raftctl cancel $({listing})")
 
 
 async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
@@ -226,23 +228,23 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
     try:
         found = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
     except RaftdError as error:  # the nodes are gone all the same, so the command has not failed
-        say(
+        notify(
             options,
             f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
         )
-        say(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
+        notify(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
         return
     ids = []
     for task in found:
         if (one := task.schedule) is not None and one.submitted_on in nodes:
             ids.append(task.task_id)
             source = f"{one.submitted_by} on {one.submitted_on}"
-            say(
+            notify(
                 options,
                 f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
             )
     if ids:
-        say(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
+        notify(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
 
 
 async def invitations(options: GlobalOptions, client: AsyncClient) -> None:

@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, progress, say
+from raftctl.cli.output import emit, notify, progress
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
 from raftctl.cluster.launcher import Launcher
 from raftctl.commands.cluster.join_files import find_join_file, format_members
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.discovery.locks import exclusive
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.discovery.locks import lock_cluster
+from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.security import join_file
 
 TIMEOUT_S = 30.0
@@ -67,23 +67,23 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
         *(f"  invitation {one.name} ({one.role}), {one.state}" for one in invitations),
     )
     emit(options, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
-    if not options.machine:
-        say(options, "copies of members' files do not work any more: copy them again")
-        say(options, "files of persons and workers have only the old key, but connected workers stay")
-        say(options, "try: raftctl cluster update-file FILE...")
+    if not options.for_scripts:
+        notify(options, "copies of members' files do not work any more: copy them again")
+        notify(options, "files of persons and workers have only the old key, but connected workers stay")
+        notify(options, "try: raftctl cluster update-file FILE...")
 
 
 def _store(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
     """Write the certificates to the join files that no member writes. Return those in the file of this command."""
     if client.cluster:
         directory = ClusterDirectory(client.cluster)
-        with interrupts.raising(), exclusive(directory.name, options.timeout_s()):
+        with interrupts.interruptible(), lock_cluster(directory.name, options.timeout_s()):
             join_files.refresh_invitation(directory, directory.require())
     path = find_join_file(options)
     own = join_file.read(path)
     if own.role == join_file.MEMBER or own.signing_certificates == certificates:
         return own.signing_certificates
-    with naming_file(path):
+    with attach_filename(path):
         join_file.write(path, replace(own, signing_certificates=certificates), replace=True)
     return certificates
 
@@ -109,7 +109,7 @@ async def update_file(
             )
     for path, one in contents.items():
         updated = replace(one, members=format_members(found), signing_certificates=found.certificates)
-        with naming_file(path):
+        with attach_filename(path):
             join_file.write(path, updated, replace=True)
     names = [str(path) for path in contents]
     emit(options, {"files": names}, names, lambda: f"updated {', '.join(names)}")

@@ -11,7 +11,7 @@ from raftctl.client.routing.probe import leading
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory, cluster_names
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import chosen_address, default_cluster
@@ -80,7 +80,7 @@ async def _list_row(name: str) -> dict[str, Any]:
     }
     try:
         record = directory.read()
-    except BrokenState:
+    except CorruptState:
         record = None
     if record is None:
         return {
@@ -99,7 +99,7 @@ async def _list_row(name: str) -> dict[str, Any]:
         "nodes": len(record.nodes),
         "running": states.count(ProcessState.RUNNING) + states.count(ProcessState.ELSEWHERE),
         "created_at": record.created_at,
-        "old_version": record.is_old,
+        "old_version": record.is_legacy,
     }
 
 
@@ -144,7 +144,7 @@ def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[s
             "store_id": directory.store_id(node),
             "worker": node.worker,
             "address": node.address,
-            "state": status.word,
+            "state": status.label,
             "pid": status.pid,
             "started_at": status.started_at,
             "data_dir": None if node.ssh else str(directory.data(node.name)),

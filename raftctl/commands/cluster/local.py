@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from raftctl.cli.hint_validation import command_line
+from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import print_error, progress, say
+from raftctl.cli.output import notify, print_error, progress
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -37,7 +37,7 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
         CliError: the cluster runs on another machine or in another container.
     """
     directory = ClusterDirectory(options.cluster_name())
-    directory.check_here(directory.processes())
+    directory.require_local(directory.processes())
     return directory
 
 
@@ -60,7 +60,7 @@ def open_launcher(
                 directory,
                 options.timeout_s(timeout_s),
                 show,
-                lambda text: say(options, f"note: {text}"),
+                lambda text: notify(options, f"note: {text}"),
                 moved,
             )
     except StartFailed as failure:
@@ -68,5 +68,5 @@ def open_launcher(
             print_error("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        say(options, f"interrupted; to go on: {again or command_line(options.words)}")
+        notify(options, f"interrupted; to go on: {again or format_command(options.argv)}")
         raise

@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from raftctl.base.durations import iso
+from raftctl.base.durations import format_iso
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, say
+from raftctl.cli.output import emit, notify
 from raftctl.cluster.spawn import raftd
 from raftctl.commands.cluster.local import Name, open_launcher
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -58,7 +58,7 @@ async def recover(
     with open_launcher(options) as launcher:
         directory = launcher.directory
         record = directory.require()
-        if record.on_hosts:
+        if record.uses_ssh:
             raise UsageError(
                 f"the data directories of {record.name} are on its hosts, below ~/.local/state/raftd",
                 "stop it, copy them to one machine, and type there: raftd recover DIR... --into FILE",
@@ -67,20 +67,20 @@ async def recover(
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
         launcher.progress("reading the disks")
-        with interrupts.raising():
+        with interrupts.interruptible():
             code, stdout, stderr = raftd()[arguments].run(retcode=None)
         if code:
             raise _error(code, stdout, stderr)
     found = json.loads(stdout)
-    found["last_at"] = iso(found.pop("last_date_ms"))
+    found["last_at"] = format_iso(found.pop("last_date_ms"))
     emit(options, found, [] if dry_run else [str(into)], lambda: found["text"])
     if not dry_run:
-        say(options, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
+        notify(options, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
 
 
 def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]) -> list[str]:
     """Return the data directories that are left. No node may run, because it could change them."""
-    record.check_names(lost)
+    record.require_nodes(lost)
     running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
     if running:
         raise CliError(

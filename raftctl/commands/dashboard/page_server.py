@@ -18,8 +18,8 @@ import typer
 
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside
-from raftctl.errors import CliError, naming_file
+from raftctl.cli.runner import background_task
+from raftctl.errors import CliError, attach_filename
 
 if TYPE_CHECKING:
     from raftctl.dashboard.access import Access
@@ -73,9 +73,9 @@ async def serve_page(
         address = f"{url or own}{before_token}{token}"
         output.emit(options, {"address": address}, [address], lambda: address)
         where = f". It must lead to {own}" if url else " on this machine"
-        output.say(options, f"Open this address in a browser{where}. Ctrl-C ends the page.")
+        output.notify(options, f"Open this address in a browser{where}. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
-        async with alongside(_open(address, app.is_used)) if opens else nullcontext():
+        async with background_task(_open(address, app.is_used)) if opens else nullcontext():
             await serve(app, listening)
 
 
@@ -101,7 +101,7 @@ async def _open(address: str, is_used: asyncio.Event) -> None:
     home = Path.home()
     directory = home if os.access(home, os.W_OK) else None
     with (
-        naming_file(Path(directory or gettempdir())),
+        attach_filename(Path(directory or gettempdir())),
         NamedTemporaryFile("w", encoding="ascii", prefix="raftctl-", suffix=".html", dir=directory) as file,
     ):
         file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}">')

@@ -11,17 +11,17 @@ from typing import Annotated, BinaryIO
 import typer
 
 from raftctl.base.durations import parse_duration_ms
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import caught_signals
+from raftctl.cli.runner import capture_signals
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.standalone import build_replay_html
-from raftctl.errors import UsageError, naming_file
+from raftctl.errors import UsageError, attach_filename
 
 app = CommandGroup()
 
@@ -52,8 +52,8 @@ async def record(
     """
     length_s = None if for_ is None else parse_duration_ms(for_) / 1000
     await client.admin.members()  # a wrong cluster or token is an error of this command
-    with caught_signals() as signals, naming_file(file), _create(file) as written:
-        output.say(options, f"Recording to {printable(str(file))}. Ctrl-C ends it.")
+    with capture_signals() as signals, attach_filename(file), _create(file) as written:
+        output.notify(options, f"Recording to {sanitize(str(file))}. Ctrl-C ends it.")
         feed = Feed(client, client.heading or client.title)
         writing = asyncio.create_task(write_messages(feed.messages(), written))
         stopping = asyncio.create_task(signals.get())
@@ -70,9 +70,7 @@ async def record(
 
 def _print_complete(options: GlobalOptions, path: Path, size_bytes: int) -> None:
     value = {"file": str(path), "size_bytes": size_bytes}
-    output.emit(
-        options, value, [str(path)], lambda: f"{printable(str(path))} is complete: {size_bytes} bytes"
-    )
+    output.emit(options, value, [str(path)], lambda: f"{sanitize(str(path))} is complete: {size_bytes} bytes")
 
 
 def _create(path: Path) -> BinaryIO:
@@ -100,12 +98,12 @@ async def replay(
       raftctl replay monday.gz --open
       raftctl replay monday.gz --html monday.html
     """
-    messages = read_messages(file, lambda warning: output.say(options, printable(warning)))
+    messages = read_messages(file, lambda warning: output.notify(options, sanitize(warning)))
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
         page = build_replay_html(messages)
-        with naming_file(html), _create(html) as written:
+        with attach_filename(html), _create(html) as written:
             size_bytes = written.write(page.encode())
         _print_complete(options, html, size_bytes)
         return

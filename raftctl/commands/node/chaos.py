@@ -15,7 +15,7 @@ from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
 from raftctl.cluster.partitions import Cut
 from raftctl.commands.cluster.local import local_directory
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.errors import CliError, UsageError
 
 app = CommandGroup(help="Cut connections between nodes, and heal them.")
@@ -103,7 +103,7 @@ async def heal(
     chosen = await resolve_local_nodes(options, client, record, nodes or [])
     try:
         before = _active_cuts(directory)
-    except BrokenState:
+    except CorruptState:
         before = []  # `heal` without nodes replaces the damaged file
     check_leader_alias(nodes or [], partitions.find_isolated(before, record.names), "cut off", "heal", chosen)
     partitions.update_cuts(directory, remove=partitions.isolate(chosen, record.names), clear=not chosen)
@@ -120,7 +120,7 @@ async def _add_cuts(
 ) -> None:
     """Add cuts, and print the result. With `clear`, remove all earlier cuts."""
     record = directory.require()
-    if record.on_hosts:
+    if record.uses_ssh:
         raise CliError(
             "connections between hosts cannot be cut", "raftctl node pause NODE, or raftctl kill NODE"
         )
@@ -129,9 +129,9 @@ async def _add_cuts(
         raise CliError(problem, "raftctl cluster restart --fault-injection")
     partitions.update_cuts(directory, add=added, clear=clear)
     members = {node.name for node in record.members}
-    groups = partitions.find_exact_groups(directory.read_cuts(), record.names)
+    groups = partitions.find_exact_groups(directory.read_partitions(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
-        output.say(
+        output.notify(
             options,
             f"note: no group has a majority of the {len(members)} members, so the cluster accepts nothing now; "
             "to connect them again: raftctl heal",
@@ -140,7 +140,7 @@ async def _add_cuts(
 
 
 def _active_cuts(directory: ClusterDirectory) -> list[Cut]:
-    return sorted(directory.read_cuts()) if directory.require().options.fault_injection else []
+    return sorted(directory.read_partitions()) if directory.require().options.fault_injection else []
 
 
 async def _report(
@@ -149,7 +149,7 @@ async def _report(
     """Print which connections are cut now, and "healed" if one of the cuts in `before` is gone."""
     record, pairs = directory.require(), _active_cuts(directory)
     # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
-    running = [node for node in record.nodes if directory.status(node.name).word in ("running", "unknown")]
+    running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     answers = await asyncio.gather(
         *(probe_node(client, node.name if node.worker else node.address, timeout_s) for node in running)

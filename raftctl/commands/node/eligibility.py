@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import parse_duration_ms
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -171,8 +171,8 @@ async def label(
     hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # every node has them
     shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a number, but is a name
-        shown += f"; it offers {count_of(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
-    output.emit(options, {"node": name, "labels": after}, [name], lambda: f"{name}: {printable(shown)}")
+        shown += f"; it offers {pluralize(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
+    output.emit(options, {"node": name, "labels": after}, [name], lambda: f"{name}: {sanitize(shown)}")
 
 
 @asynccontextmanager
@@ -214,7 +214,7 @@ async def _until_empty(
             left[name] += len({row.task_id for row in status.executing if row.node == name})
         text = ", ".join(f"{name}: {count} left" for name, count in left.items() if count)
         if text and before not in ("", text):
-            output.say(options, text)
+            output.notify(options, text)
         before = text
         return text
 
@@ -228,11 +228,11 @@ def _report(options: GlobalOptions, eligibility: str, running: dict[str, int]) -
         if eligibility == "ready":
             return f"{name} gets new tasks again"
         if eligibility == "draining":
-            return f"{name} is draining: {count_of(count, 'task')} left" if count else f"{name} is drained"
+            return f"{name} is draining: {pluralize(count, 'task')} left" if count else f"{name} is drained"
         return f"{name} gets no new tasks" + (
-            f", but finishes {count_of(count, 'running task')}" if count else ""
+            f", but finishes {pluralize(count, 'running task')}" if count else ""
         )
 
     values = [{"node": name, "eligibility": eligibility, "running": count} for name, count in running.items()]
     text = "\n".join(line(name, count) for name, count in running.items())
-    output.emit(options, output.one_or_all(values), running, lambda: text)
+    output.emit(options, output.unwrap_single(values), running, lambda: text)

@@ -43,7 +43,7 @@ async def logs(
     directory = ClusterDirectory(options.cluster_name())
     record = directory.require()
     name = await resolve_local_node(options, client, record, node)
-    if record.on_hosts:
+    if record.uses_ssh:
         from raftctl.cluster.hosts import SshBackend  # slow to import
 
         with closing(SshBackend(directory, record, lambda _: None)) as hosts:

@@ -20,7 +20,7 @@ import typer
 
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.hint_validation import command_line
+from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -34,7 +34,7 @@ from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.find import find_endpoints
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.errors import ExitCode
 from raftd.security import join_file
@@ -243,7 +243,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, n
     invitation = next((one.name for one in invitations if name in one.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that has never registered
         await client.admin.forget_node(name, force=True, timeout_s=wait.left_s)
-    output.say(
+    output.notify(
         options,
         f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
         f"admit new workers; to prevent that: {_command(options, f'cluster uninvite {invitation}')}",
@@ -256,7 +256,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, n
 def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, words: str) -> None:
     """Raise UsageError if the name or the address of a new node is missing or wrong. `words` are the command."""
     if name == "":  # usually from a shell variable that is not set
-        raise UsageError("the name of the new node is empty", command_line([*words.split(), "NAME"]))
+        raise UsageError("the name of the new node is empty", format_command([*words.split(), "NAME"]))
     if options.address is None and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
     if name is None and (
@@ -264,7 +264,7 @@ def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, wo
     ):
         same = "; NAME may be the old name" * words.startswith("node replace")
         raise UsageError(
-            "a node on another machine needs a name", command_line([*words.split(), "NAME"]) + same
+            "a node on another machine needs a name", format_command([*words.split(), "NAME"]) + same
         )
     if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
         raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
@@ -349,7 +349,7 @@ async def _add_member(
 
 def _say_how_to_start(options: GlobalOptions, name: str, file: Path, *, is_again: bool) -> None:
     empty = ", with an empty data directory" * is_again
-    output.say(
+    output.notify(
         options,
         f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}",
     )
@@ -438,7 +438,7 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.probe_node(client, name):
         invite = _command(options, "cluster invite workers --role worker")
-        output.say(
+        output.notify(
             options,
             f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
@@ -502,8 +502,8 @@ def _write_join_file(
     if found is not None:
         if not is_again or (found.cluster_id, found.role, found.name) != (own.cluster_id, own.role, name):
             raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
-        output.say(options, f"note: {path} is replaced; the old file cannot start {name} again")
-    with naming_file(path):
+        output.notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
+    with attach_filename(path):
         join_file.write(path, content, replace=found is not None)
     return path
 
@@ -523,7 +523,7 @@ def _changing(
         timeout_s: the default of ``--timeout``.
     """
     again = _command(options, words)
-    wait = partial(Poller, options.timeout_s(timeout_s), is_default=options.given_timeout_s is None)
+    wait = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
     try:
         if options.address is None:
             with open_launcher(options, timeout_s, again=again) as launcher:
@@ -536,7 +536,7 @@ def _changing(
         raise
     except asyncio.CancelledError:
         if options.address is not None:  # `open_launcher` prints the same for a local cluster
-            output.say(options, f"interrupted; to go on: {again}")
+            output.notify(options, f"interrupted; to go on: {again}")
         raise
 
 
@@ -560,9 +560,9 @@ def _voters_text(members: Membership) -> str:
 
 
 def _note_old_secrets(options: GlobalOptions, removed: str) -> None:
-    if removed and not options.machine:
+    if removed and not options.for_scripts:
         renew = _command(options, "cluster renew-key")
-        output.say(
+        output.notify(
             options, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}"
         )
 
@@ -570,7 +570,7 @@ def _note_old_secrets(options: GlobalOptions, removed: str) -> None:
 def _note_even_voters(options: GlobalOptions, members: Membership) -> None:
     if (size := len(members.voters)) % 2 == 0:
         survive = f"{size} voters survive the loss of {(size - 1) // 2}"
-        output.say(options, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
+        output.notify(options, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
 
 
 def _note_lacking_output(options: GlobalOptions, name: str, count: int | None) -> None:
@@ -580,17 +580,19 @@ def _note_lacking_output(options: GlobalOptions, name: str, count: int | None) -
             if count
             else "has not handed over the output of tasks"
         )
-        output.say(options, f"note: {name} {what}; only the copies that other nodes have can still be read")
+        output.notify(
+            options, f"note: {name} {what}; only the copies that other nodes have can still be read"
+        )
 
 
 def _note_kept_files(options: GlobalOptions, name: str, kept: Path | None, lacking_count: int) -> None:
     if lacking_count:
-        output.say(
+        output.notify(
             options,
             f"note: {lacking_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
             f"{_command(options, 'doctor')} finds no such blobs",
         )
     if kept is not None:
-        output.say(
+        output.notify(
             options, f"note: the files of {name} are still in {kept}; never start a node on them again"
         )

@@ -103,7 +103,7 @@ async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
 def _in_state(launcher: Launcher, *words: str) -> list[str]:
     """Return the names of the nodes whose process is in one of these states."""
     directory = launcher.directory
-    return [name for name in directory.require().names if directory.status(name).word in words]
+    return [name for name in directory.require().names if directory.status(name).label in words]
 
 
 async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str], verb: str) -> None:
@@ -122,6 +122,6 @@ def _report(
     """Print which nodes were changed, and which were already in the wanted state. The latter is not an error."""
     left = ", ".join(name for name in names if name not in done)
     if left and done:
-        output.say(options, f"{left}: {otherwise}")
+        output.notify(options, f"{left}: {otherwise}")
     text = f"{verb} {', '.join(done)}" if done else f"{left}: {otherwise}"
     output.emit(options, {"cluster": options.cluster_name(), verb: list(done)}, done, lambda: text)

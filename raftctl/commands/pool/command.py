@@ -24,7 +24,7 @@ from raftctl.commands.pool.engines import (
 from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.pool.variables import find_withheld_variables
 from raftctl.commands.submit.option_values import parse_pair
-from raftctl.discovery.target import NAME
+from raftctl.discovery.target import NAME_PATTERN
 from raftctl.errors import UsageError
 from raftd.scheduler.state.resources import MAX_GPUS, MEMORY_LABEL, check_labels, parse_memory_mib
 from raftd.security import join_file
@@ -80,7 +80,7 @@ async def pool(
     """
     engine = _engine(system, submit, list_, cancel)
     is_slurm = ENGINES[system] is SLURM
-    if not re.fullmatch(NAME, name):
+    if not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
     if is_slurm == bool(image):
         raise UsageError("kubernetes needs --image, and slurm takes none", "raftctl pool --help")

@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftctl.base.durations import clock, format_duration
-from raftctl.base.text import count_of
+from raftctl.base.durations import format_duration, format_time
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside
+from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
@@ -58,7 +58,7 @@ class PoolLoop:
         plan = await self._plan(await self._allocations.listed())
         line, text = self._allocations.line(self._engine.submit), self._engine.describe(self._workers)
         checked = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
-        summary = f"would submit {count_of(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {checked}"
+        summary = f"would submit {pluralize(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {checked}"
         value = {"command": line, "input": text, **plan._asdict()}
         output.emit(self._options, value, [], lambda: f"{line} <<'END'\n{text}END\n# {summary}")
 
@@ -69,7 +69,7 @@ class PoolLoop:
             RaftdError: the engine refuses the options, the workers are of no use, or the cluster refuses the pool.
         """
         pause_s = self._interval_s
-        async with alongside(self._watch_nodes()):
+        async with background_task(self._watch_nodes()):
             while True:
                 try:
                     await self._round()
@@ -80,7 +80,7 @@ class PoolLoop:
                     if isinstance(error, CommandFailed):
                         pause_s = min(2 * pause_s, max(MAX_PAUSE_S, self._interval_s))
                     again = f"trying again in {format_duration(round(pause_s * 1000))}"
-                    output.print_error(f"{clock(time.time() * 1000)} {error.message}; {again}")
+                    output.print_error(f"{format_time(time.time() * 1000)} {error.message}; {again}")
                 if self._pool.should_abort:
                     raise await self._why_failed()
                 await asyncio.sleep(pause_s)
@@ -167,4 +167,4 @@ class PoolLoop:
         )
 
     def _say(self, text: str) -> None:
-        output.say(self._options, f"{clock(time.time() * 1000)} {text}")
+        output.notify(self._options, f"{format_time(time.time() * 1000)} {text}")

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl.base.durations import format_duration
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -146,7 +146,7 @@ def _inspect_scene(
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
     for note in notes and [*notes, unchanged]:
-        output.say(options, f"note: {note}")
+        output.notify(options, f"note: {note}")
     return FrameOptions(*size, frame.tiles, frame.seed), unchanged
 
 
@@ -195,8 +195,8 @@ async def _submit(
     )
     [job] = await send(options, client, submission, show_ids=False)
     continued = " (continued)" if job.duplicate else ""
-    tiles = count_of(len(job.task_ids), "tile")
-    output.say(options, f"{job.job_id}{continued}: {frame.size_prefix}{tiles}, request id {request_id}")
+    tiles = pluralize(len(job.task_ids), "tile")
+    output.notify(options, f"{job.job_id}{continued}: {frame.size_prefix}{tiles}, request id {request_id}")
     return job
 
 
@@ -214,7 +214,7 @@ async def _finish_render(
         await asyncio.to_thread(image.write_image, whole, file)
     except asyncio.CancelledError:
         report_detached(options, (job.job_id,))
-        output.say(options, f"to continue, {again}")
+        output.notify(options, f"to continue, {again}")
         raise
     except OSError as error:
         raise CliError(post_submit_error(error, job.job_id).message, again) from error
@@ -272,7 +272,7 @@ async def _collect_tiles(
                 job.task_ids,
                 job_id=job.job_id,
                 on_ended=on_ended,
-                on_interruption=partial(output.say, options),
+                on_interruption=partial(output.notify, options),
             )
     except TaskFailed:
         await _cancel_remaining(client, job.job_id)
@@ -301,7 +301,7 @@ def format_summary(summary: Mapping[str, Any]) -> str:
     """Return the line to print when the picture is complete."""
     again = summary["rendered_again"]
     return (
-        f"{summary['output']}: {summary['width']}x{summary['height']}, {count_of(summary['tiles'], 'tile')} in "
-        f"{format_duration(summary['elapsed_ms'])} on {count_of(len(summary['nodes']), 'node')}"
-        + (f"; {count_of(again, 'tile')} rendered again after a node was lost" if again else "")
+        f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "
+        f"{format_duration(summary['elapsed_ms'])} on {pluralize(len(summary['nodes']), 'node')}"
+        + (f"; {pluralize(again, 'tile')} rendered again after a node was lost" if again else "")
     )

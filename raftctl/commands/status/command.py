@@ -50,14 +50,14 @@ async def status(
     look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_S))
     view = await (wait_for_repairs(look) if check else look())
     name, details = client.heading, views.status.Details()
-    if not options.machine and not options.quiet:
+    if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
     output.emit(
         options,
         views.data.dump_status(view, name),
         [row.name for row in view.status.nodes],
         lambda: views.status.render_status(
-            view, name, now_ms(view.status.read), details, columns=output.width_for_lines()
+            view, name, now_ms(view.status.read), details, columns=output.stdout_width()
         ),
         brief=lambda: views.status.render_summary(view, name),
     )

@@ -18,10 +18,10 @@ from raftctl.views import data, raft_events, status
 
 def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
     """Print a line for each Raft event: JSON with ``-o json``, otherwise text."""
-    console = None if options.machine else output.console()
+    console = None if options.for_scripts else output.make_console()
     for event in events:
         if console is None:
-            output.json_line(data.dump_raft_event(event))
+            output.write_json_line(data.dump_raft_event(event))
         else:
             console.print(raft_events.render_event(event), soft_wrap=True)
 
@@ -29,7 +29,7 @@ def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
 def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
     """Say on stderr which nodes do not answer, and which events are not known any more."""
     for note in raft_events.describe_gaps(update, shown):
-        output.say(options, note)
+        output.notify(options, note)
 
 
 class EventPrinter:
@@ -71,11 +71,11 @@ class EventPrinter:
         async with aclosing(stream) as batches:
             async for batch in batches:
                 if batch.gap and warns:
-                    output.say(
+                    output.notify(
                         self._options, "note: the first changes are missing: the cluster no longer keeps them"
                     )
                 if batch.interruption is not None:
-                    output.say(self._options, f"{batch.interruption}: connecting to another node")
+                    output.notify(self._options, f"{batch.interruption}: connecting to another node")
                 for change in batch.changes:
                     if self._is_shown(change):
                         self.show_earlier(change.time_ms or 0)
@@ -106,7 +106,7 @@ class EventPrinter:
             self._kept.append(one)
         elif isinstance(one, RaftEvent):
             print_events(self._options, (one,))
-        elif self._options.machine:
-            output.json_line(data.dump_change(one))
+        elif self._options.for_scripts:
+            output.write_json_line(data.dump_change(one))
         else:
-            output.console().print(status.render_change(one), soft_wrap=True)
+            output.make_console().print(status.render_change(one), soft_wrap=True)

@@ -52,7 +52,7 @@ async def events(
       raftctl events --follow
       raftctl events --job last --tail 3
     """
-    output.check_lines(options)
+    output.require_streamable(options)
     ids = await resolve_ids(client, [job], IdKind.JOBS) if job else []
     ids += await resolve_ids(client, [task], IdKind.ALL) if task else []
     selects = from_index is not None or bool(ids)

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside, stop_when_stdout_closes
+from raftctl.cli.runner import background_task, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Change, WatchBatch, now_ms
@@ -88,20 +88,20 @@ def _about_cuts(view: ClusterView) -> str:
 
 async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
     """Show the status until the command is interrupted."""
-    output.check_lines(options)
+    output.require_streamable(options)
     watched = _Watched(client.heading)
     with ExitStack() as stack:
         display: _Display
-        if options.machine:
+        if options.for_scripts:
             display = _Documents(watched)
-        elif output.interactive():
+        elif output.is_interactive():
             display = _Picture(watched, client, stack.enter_context(AlternateScreen()))
         else:
             display = _Lines(watched)
         async with (
             stop_when_stdout_closes(),
-            alongside(_follow(client, watched, display)),
-            alongside(_poll_status(client, watched, display, stale=stale)),
+            background_task(_follow(client, watched, display)),
+            background_task(_poll_status(client, watched, display, stale=stale)),
         ):
             await display.run()
 
@@ -152,7 +152,7 @@ class _Lines(_Display):
 
     def __init__(self, watched: _Watched) -> None:
         self._watched = watched
-        self._console = output.console()
+        self._console = output.make_console()
         self._begun = False
         self._problem: str | None = None
 
@@ -203,7 +203,7 @@ class _Documents(_Display):
         self._before = shape
         document["changes"] = [data.dump_change(one) for one in self._unseen]
         self._unseen.clear()
-        output.json_line(document)
+        output.write_json_line(document)
 
 
 def _without_clocks(document: dict[str, Any]) -> dict[str, Any]:

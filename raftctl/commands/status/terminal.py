@@ -35,7 +35,7 @@ class AlternateScreen:
     """
 
     def __init__(self) -> None:
-        self.console = output.console()
+        self.console = output.make_console()
         self._lines: list[str] = []
         self._size = (0, 0)
         self._reads_keys = False

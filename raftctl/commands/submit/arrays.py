@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.blobs.files import matching_paths
@@ -70,7 +70,9 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
             validate_braces((*texts, task_options.into), (*header, *values))
         _check_placeholders(task_options, texts, tuple(values), table)
     if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
-        output.say(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
+        output.notify(
+            options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}"
+        )
     if not values:
         _warn_single_index(options, task_options.array)
         return parse_array(task_options.array, task_options.max_failures, task_options.at_once)
@@ -134,11 +136,11 @@ def _expand_range(value: str) -> Iterable[str]:
 
 def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[str]:
     path = task_options.each_line or ""
-    lines, empty_count = split_lines(read_input(path, options.given_timeout_s), null=task_options.null)
+    lines, empty_count = split_lines(read_input(path, options.explicit_timeout_s), null=task_options.null)
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
-        output.say(options, f"note: {count_of(empty_count, 'empty line')} left out")
+        output.notify(options, f"note: {pluralize(empty_count, 'empty line')} left out")
     return lines
 
 
@@ -186,6 +188,6 @@ def _warn_single_index(options: GlobalOptions, array: str | None) -> None:
     """Tell a user who may want three tasks that ``--array 3`` makes one."""
     if array is not None and array.isdecimal() and int(array) > 1:
         last = int(array) - 1
-        output.say(
+        output.notify(
             options, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}"
         )

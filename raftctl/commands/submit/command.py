@@ -8,10 +8,10 @@ import typer
 from msgspec.structs import replace
 
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.hint_validation import command_line
-from raftctl.cli.options import GlobalOptions, invocation
-from raftctl.cli.output import say
-from raftctl.cli.suggestions import as_run, options_of, with_separator
+from raftctl.cli.hint_validation import format_command
+from raftctl.cli.options import GlobalOptions, resolve_options
+from raftctl.cli.output import notify
+from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.models import Graph
@@ -50,20 +50,20 @@ class SubmitCommand(TaskCommand):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        words, flags = list(args), options_of(self)  # the parser empties `args`
+        words, flags = list(args), list_options(self)  # the parser empties `args`
         try:
             left = super().parse_args(ctx, args)
         except Exception as error:
             # Only NoSuchOption has this attribute. Typer does not export the class.
             if hasattr(error, "possibilities"):
                 unknown = getattr(error, "option_name", "")
-                meant = with_separator(words, flags)
+                meant = insert_separator(words, flags)
                 if close := get_close_matches(unknown, flags, n=1, cutoff=0.8):
                     meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
-                _raise_if_corrected(invocation(ctx), f"no such option: {unknown}", words, meant)
+                _raise_if_corrected(resolve_options(ctx), f"no such option: {unknown}", words, meant)
             raise
         # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
-        options = invocation(ctx)
+        options = resolve_options(ctx)
         if (
             "shell" in words
             and "-c" in words[words.index("shell") :]
@@ -72,7 +72,7 @@ class SubmitCommand(TaskCommand):
             message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
             del flags["-c"]
             options.cluster = None  # otherwise, `-c` would be added to the suggestion
-            _raise_if_corrected(options, message, words, with_separator(words, flags))
+            _raise_if_corrected(options, message, words, insert_separator(words, flags))
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)
         return left
@@ -90,11 +90,11 @@ class SubmitCommand(TaskCommand):
 def _raise_if_corrected(options: GlobalOptions, message: str, typed: list[str], meant: list[str]) -> None:
     """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
     if meant != typed:
-        words = [*options.words[: -len(typed)], *meant]
+        words = [*options.argv[: -len(typed)], *meant]
         kind = meant[meant.index("--") - 1] if "--" in meant else ""
         if kind.endswith(".py") or "/" in kind:  # a program in the place of the kind
-            raise UsageError(message, as_run(words)) from None
-        raise UsageError(message, (kind == "shell" and as_run(words)) or command_line(words)) from None
+            raise UsageError(message, suggest_run(words)) from None
+        raise UsageError(message, (kind == "shell" and suggest_run(words)) or format_command(words)) from None
 
 
 @app.command(cls=SubmitCommand)
@@ -120,7 +120,7 @@ async def submit(
       raftctl submit sleep {} --array 1-10 --wait
       raftctl submit --file graph.json
     """
-    if follow and options.machine:
+    if follow and options.for_scripts:
         raise UsageError(
             f"--follow prints the task's output and cannot be combined with -o {options.format}", "--wait"
         )
@@ -136,7 +136,7 @@ async def submit(
     [ident] = await submit_detached(options, client, submission)
     if kind == "shell":
         if args and args[-1] in ("--wait", "--follow"):
-            say(
+            notify(
                 options,
                 f"note: {args[-1]} is an argument of the program here; write it before the word shell to wait",
             )
@@ -151,7 +151,7 @@ async def _submit_file(
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await load_submissions(path, DependencyResolver(options, client), options.given_timeout_s)
+    found = await load_submissions(path, DependencyResolver(options, client), options.explicit_timeout_s)
     add_defaults = UserDefaults(options, client).apply
     work: Workload
     if isinstance(found, Graph):

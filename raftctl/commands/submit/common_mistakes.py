@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import TextIO
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.other_tools import example_for
-from raftctl.cli.output import say
+from raftctl.cli.other_tools import find_equivalent
+from raftctl.cli.output import notify
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
-from raftctl.cli.suggestions import as_run
+from raftctl.cli.suggestions import suggest_run
 from raftctl.client.models import Submission
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
@@ -33,17 +33,20 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
     if number is not None and number.isdecimal() and number not in cluster_names():
         options.cluster = None  # otherwise, `-c` would be added to the suggestion
         raise UsageError(
-            f"-c names a cluster, and there is no cluster {number!r}", example_for(["run", "--cpus-per-task"])
+            f"-c names a cluster, and there is no cluster {number!r}",
+            find_equivalent(["run", "--cpus-per-task"]),
         )
     program = args[0] if kind == "shell" and args else kind
     if is_assignment(program):
-        raise UsageError(f"{program} sets a variable, and is not a program", as_run(options.words))
+        raise UsageError(f"{program} sets a variable, and is not a program", suggest_run(options.argv))
     if is_command_line(program):
         raise UsageError(
-            f"{program!r} is a whole command line, not the name of a program", as_run(options.words)
+            f"{program!r} is a whole command line, not the name of a program", suggest_run(options.argv)
         )
     if is_script(kind, *args):
-        raise UsageError("a python task calls a function, and does not run a script", as_run(options.words))
+        raise UsageError(
+            "a python task calls a function, and does not run a script", suggest_run(options.argv)
+        )
     for word in args:
         if "/fd/" in word and (found := re.search(_FD_PATH_PATTERN, word)) and os.path.exists(found[1]):
             raise UsageError(
@@ -54,8 +57,8 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Print notes about a program that was submitted to run in the background, if the user may expect more."""
-    if not options.machine and _is_file(sys.stdout):
-        say(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
+    if not options.for_scripts and _is_file(sys.stdout):
+        notify(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
     if submission.array is None:
         warn_literal_placeholder(options, submission.args)
 
@@ -64,20 +67,20 @@ def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
     """Print a note for each variable of the user that a task with GPUs does not get."""
     for name in GPU_VARIABLES if submission.gpus else ():
         if name in submission.env or (name == GPU_ORDER and name in os.environ):
-            say(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
+            notify(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
 
 
 def warn_literal_placeholder(options: GlobalOptions, program: Sequence[str]) -> None:
     """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
     if "{}" in program and os.path.basename(program[0]) not in _PLACEHOLDER_PROGRAMS:
-        meant = example_for(["parallel"])
-        say(options, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
+        meant = find_equivalent(["parallel"])
+        notify(options, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
 
 
 def warn_interactive(options: GlobalOptions, program: Sequence[str]) -> None:
     """Print a note if a program without input reads commands from a terminal: it ends at once."""
     if len(program) == 1 and os.path.basename(program[0]) in _INTERACTIVE_PROGRAMS:
-        say(options, f"note: {program[0]} gets no input, because tasks have no terminal")
+        notify(options, f"note: {program[0]} gets no input, because tasks have no terminal")
 
 
 def _is_file(stream: TextIO) -> bool:

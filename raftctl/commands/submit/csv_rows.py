@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from raftctl import views
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.placeholders import MAX_KIND_CHARS, used_in
 from raftctl.commands.submit.option_values import read_input
@@ -29,7 +29,9 @@ def read_table(
         UsageError: the table is malformed, or lacks a column or a cell that the texts need.
     """
     file = "standard input" if path == "-" else path
-    rows = _parse_rows(read_input(path, options.given_timeout_s).decode("utf-8-sig", "surrogateescape"), file)
+    rows = _parse_rows(
+        read_input(path, options.explicit_timeout_s).decode("utf-8-sig", "surrogateescape"), file
+    )
     if not rows:
         raise UsageError(f"--each-row: {file} is empty")
     first = min(rows)
@@ -49,7 +51,7 @@ def read_table(
         raise UsageError(f"{file} has no rows after its header")
     for number, cells in rows.items():
         if len(cells) != len(header):
-            found = count_of(len(cells), "cell")
+            found = pluralize(len(cells), "cell")
             raise UsageError(f"{file}, line {number} has {found}, but the header has {len(header)}")
         if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
             raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.selectors import note_meanings
+from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Condition, Dependency
@@ -66,7 +66,7 @@ class DependencyResolver:
     async def _lookup(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
         if (key := (word, only_newest)) not in self._cache:
             self._cache[key] = await selectors.find(self._client, [word])
-            note_meanings(self._options, self._cache[key], only_newest=only_newest)
+            warn_ambiguous(self._options, self._cache[key], only_newest=only_newest)
         return self._cache[key]
 
 

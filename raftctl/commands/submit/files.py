@@ -18,9 +18,9 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
-from raftctl.cli.input_files import FREE_BYTES, MAX_STREAM_BYTES, beginning, pieces
+from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import (
@@ -37,7 +37,7 @@ from raftctl.client.placeholders import fill, refuse_escape, used_in
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
-from raftctl.errors import UsageError, naming_file
+from raftctl.errors import UsageError, attach_filename
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
@@ -131,7 +131,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
         for position, given in enumerate(_expand_template(name, submission)):
             path = os.path.join(directory, given)
             if given in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
-                raise UsageError(f"{option} {printable(given)} is not a file", f"{option} 'logs/{{}}.log'")
+                raise UsageError(f"{option} {sanitize(given)} is not a file", f"{option} 'logs/{{}}.log'")
             if not os.path.isabs(path):
                 raise UsageError(
                     f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
@@ -139,7 +139,7 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
                 )
             if writers.setdefault(os.path.normpath(path), position) != position:
                 raise UsageError(
-                    f"{option}: several tasks would write to {printable(given)}", f"{option} 'logs/{{}}.log'"
+                    f"{option}: several tasks would write to {sanitize(given)}", f"{option} 'logs/{{}}.log'"
                 )
         if is_local:
             _check_writable(option, map(os.path.dirname, writers))
@@ -159,8 +159,8 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
         for position, given in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, given))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
-                text = f"several tasks write {printable(given)} with >, and overwrite each other"
-                output.say(options, f"note: {text}; add a value that differs to the name of the file")
+                text = f"several tasks write {sanitize(given)} with >, and overwrite each other"
+                output.notify(options, f"note: {text}; add a value that differs to the name of the file")
                 return
 
 
@@ -179,7 +179,7 @@ def _check_writable(option: str, directories: Iterable[str]) -> None:
             tempfile.TemporaryFile(dir=directory).close()
         except OSError as error:
             raise UsageError(
-                f"{option}: no file can be written to {printable(directory)}: {error.strerror}",
+                f"{option}: no file can be written to {sanitize(directory)}: {error.strerror}",
                 f"another path after {option}",
             ) from None
 
@@ -221,17 +221,17 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     if name != "-" and path.is_file() and path.stat().st_size > INLINE_BYTES:
         yield path
         return
-    what = "standard input" if name == "-" else printable(name)
+    what = "standard input" if name == "-" else sanitize(name)
     # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
     text = f"waiting for the end of {what}; if the program needs none: </dev/null"
-    notice = Timer(_STDIN_NOTICE_DELAY_S, output.say, (options, text))
+    notice = Timer(_STDIN_NOTICE_DELAY_S, output.notify, (options, text))
     with ExitStack() as cleanup:
         try:
             notice.start()
-            with interrupts.raising(), naming_file(path):
+            with interrupts.interruptible(), attach_filename(path):
                 stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
-                source = pieces(stream, options.given_timeout_s)
-                payload, copy = beginning(source, INLINE_BYTES), None
+                source = iter_chunks(stream, options.explicit_timeout_s)
+                payload, copy = read_prefix(source, INLINE_BYTES), None
                 if len(payload) > INLINE_BYTES:
                     copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
                     is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
@@ -251,7 +251,7 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], what: str, *, is_de
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
             raise UsageError(f"{what} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
-        if shutil.disk_usage(target.name).free < FREE_BYTES:
+        if shutil.disk_usage(target.name).free < MIN_FREE_BYTES:
             raise UsageError(
                 f"the disk is nearly full after {target.tell() >> 20} MiB of {what}",
                 "set TMPDIR to a directory on a larger disk",
@@ -264,11 +264,11 @@ def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> N
     for path in inputs.values():
         unsent = list_special_files(path) if path.is_dir() else {}
         for name, what in islice(unsent.items(), _MAX_LISTED_FILES):
-            output.say(options, f"note: {printable(str(path / name))} is not sent, because it is {what}")
+            output.notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {what}")
         if len(unsent) > _MAX_LISTED_FILES:
-            output.say(
+            output.notify(
                 options,
-                f"note: {len(unsent) - _MAX_LISTED_FILES} more of these are in {printable(str(path))}",
+                f"note: {len(unsent) - _MAX_LISTED_FILES} more of these are in {sanitize(str(path))}",
             )
 
 
@@ -299,7 +299,7 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
             raise UsageError(
                 f"{word} is not among the input files, and the task runs in its own directory", more
             )
-        output.say(
+        output.notify(
             options,
-            f"note: the task runs in its own directory, without {printable(name)}; to send it: {more}",
+            f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {more}",
         )

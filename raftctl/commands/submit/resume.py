@@ -14,8 +14,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftctl.base.identifiers import is_job, number_of
-from raftctl.base.text import printable
+from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
@@ -117,7 +117,7 @@ class Comparison:
             self._difference = "all tasks with this name have failed or were cancelled"
         self.done = [task for task in found if task.state.terminal]
         self.awaited = [task for task in found if not task.state.terminal]
-        self.reused = [ReusedTask(number_of(task_id), index) for task_id, index in self.indexes.items()]
+        self.reused = [ReusedTask(parse_id(task_id), index) for task_id, index in self.indexes.items()]
         if len(found) > MAX_REUSED:
             del self.reused[: len(self.done)]
         self.missing = sorted(
@@ -167,7 +167,7 @@ class Comparison:
     def summary(self) -> str:
         """Return ``99 done, 21 to run``, and why nothing matches."""
         awaited = f"{len(self.awaited)} on the way, " if self.awaited else ""
-        why = "" if self.done or self.awaited else f"; nothing matches: {printable(self._difference)}"
+        why = "" if self.done or self.awaited else f"; nothing matches: {sanitize(self._difference)}"
         return f"{len(self.done)} done, {awaited}{len(self.missing)} to run{why}"
 
 
@@ -313,11 +313,11 @@ async def resume(
     if downloads is not None:
         submission = prepare_for_wait(client, submission, follow=False)
     found, accepted = await _submit_missing(options, client, submission, line)
-    output.say(options, found.summary())
+    output.notify(options, found.summary())
     if accepted is None:
         await _update_last(options, client, submission.name, found)
     elif len(found.reused) < len(found.done) + len(found.awaited):
-        output.say(
+        output.notify(
             options,
             f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done",
         )
@@ -335,7 +335,7 @@ async def resume(
     async with task_group() as group:
         jobs = None
         if accepted is not None:
-            output.say(options, format_submitted(accepted))
+            output.notify(options, format_submitted(accepted))
             if accepted.job_id:
                 cancel = not accepted.duplicate  # otherwise, another command waits for the job
                 waiting = wait_for(
@@ -363,7 +363,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, f
     """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
     originals = [task for task in found.earlier if task.job_id or task.array_index is None]
     newest = (originals or found.earlier)[-1]
-    last.note(client.place, newest.task_id, newest.request_id)
+    last.save_submission(client.place, newest.task_id, newest.request_id)
     wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
     latest = selectors.id_of(await selectors.newest(client, name, newest.owner) or newest)
     meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
@@ -377,7 +377,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, f
         for task in found.earlier
     }
     if [*map(work.get, meant)] != [*map(work.get, wanted)]:
-        output.say(
+        output.notify(
             options,
             f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
             f"other tasks or another order. To get a new job, run one task again: raftctl task purge {wanted[-1]}, "
@@ -390,13 +390,13 @@ async def _follow(
 ) -> tuple[list[Task], list[str]]:
     """Follow tasks that go on after Ctrl-C. Return the same as `print_as_completed`."""
     try:
-        async with asyncio.timeout(options.given_timeout_s):
+        async with asyncio.timeout(options.explicit_timeout_s):
             return (
                 await print_as_completed(options, client, task_ids, "", downloads) if task_ids else ([], [])
             )
     except TimeoutError:
         raise timeout_error(
-            task_ids[0], options.given_timeout_s, others=len(task_ids) - 1, follows=False
+            task_ids[0], options.explicit_timeout_s, others=len(task_ids) - 1, follows=False
         ) from None
     except asyncio.CancelledError:
         report_detached(options, task_ids)

@@ -9,12 +9,12 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, say
-from raftctl.cli.programs import as_program, has_several_words
-from raftctl.cli.suggestions import as_run
+from raftctl.cli.output import emit, notify
+from raftctl.cli.programs import guess_argv, looks_unsplit
+from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
@@ -142,10 +142,10 @@ async def run(
     task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
     submission = await _build_program_submission(options, client, task_options, program, args or [])
     downloads = Downloader(options, client, into, submission)
-    line = program if has_several_words(program) else ""
+    line = program if looks_unsplit(program) else ""
     if resumes and dry_run:
         found = await compare(client, submission, line)
-        say(options, found.summary())
+        notify(options, found.summary())
         _print_commands(options, submission, line, found.missing)
     elif resumes:
         await resume(options, client, submission, line, None if detach else downloads)
@@ -175,9 +175,9 @@ async def _run(
         warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
             # Otherwise, a loop with `while read` would end after its first task without any sign.
-            say(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
+            notify(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
         if submission.outputs:
-            say(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
+            notify(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
     elif submission.array is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, downloads=downloads)
     else:
@@ -194,7 +194,7 @@ def _print_commands(
         values = submission.array.values_at(index or 0) if submission.array else ()
         words = (fill(word, index, values) for word in submission.args)
         lines.append(
-            printable(from_utf8(format_shell_line(line, index, values) if line else shlex.join(words)))
+            sanitize(from_utf8(format_shell_line(line, index, values) if line else shlex.join(words)))
         )
     emit(options, lines, lines, lambda: "\n".join(lines))
 
@@ -203,10 +203,12 @@ async def _build_program_submission(
     options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, program: str, args: list[str]
 ) -> Submission:
     """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
-    if not has_several_words(program):
+    if not looks_unsplit(program):
         return await build_submission(options, client, task_options, "shell", [program, *args])
     if args:
-        instead = as_run(options.words) if as_program([program]) else "put the whole command line in quotes"
+        instead = (
+            suggest_run(options.argv) if guess_argv([program]) else "put the whole command line in quotes"
+        )
         raise UsageError(f"there is no program {program!r}", instead)
     submission = await build_submission(options, client, task_options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}

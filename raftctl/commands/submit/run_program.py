@@ -12,7 +12,7 @@ from raftctl import views
 from raftctl.base.durations import format_duration
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside, caught_signals, stop_when_stdout_closes, task_group
+from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
@@ -61,8 +61,8 @@ class AttachedProgram:
 
     async def _run(self, submission: Submission) -> int:
         is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
-        timeout_s = self._options.given_timeout_s
-        with caught_signals() as signals:
+        timeout_s = self._options.explicit_timeout_s
+        with capture_signals() as signals:
             task_id = await self._submit(prepare_for_wait(self._client, submission, follow=True), signals)
             try:
                 async with asyncio.timeout(timeout_s):
@@ -97,7 +97,7 @@ class AttachedProgram:
             await asyncio.gather(arriving, submitting, return_exceptions=True)
         [accepted] = submitting.result()
         if self._options.verbose:
-            output.say(self._options, format_submitted(accepted))
+            output.notify(self._options, format_submitted(accepted))
         return accepted.task_id
 
     async def _follow(self, task_id: str, signals: asyncio.Queue[int]) -> int:
@@ -107,7 +107,7 @@ class AttachedProgram:
             async with (
                 watch_task(options, client, task_id) as watch,
                 stop_when_stdout_closes(),
-                alongside(self._handle_signals(watch, signals)),
+                background_task(self._handle_signals(watch, signals)),
             ):
                 self._finished_task = task = await follow_task(options, client, watch, transcript=transcript)
             status, is_special = exit_status(task, was_interrupted=self._interrupt_count > 0)
@@ -148,11 +148,11 @@ class AttachedProgram:
                     one.outcome is AttemptOutcome.RUNNING for one in watch.task.attempts
                 ):
                     grace = format_duration(watch.task.grace_ms)
-                    output.say(
+                    output.notify(
                         self._options, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"
                     )
         except RaftdError as error:
-            output.say(self._options, f"{task_id} cannot be ended: {error.message}")
+            output.notify(self._options, f"{task_id} cannot be ended: {error.message}")
 
     def _detach(self, task_id: str, number: int) -> int:
         """Say how to see what the program does, because this command ends before it. Return the exit status."""
@@ -160,7 +160,7 @@ class AttachedProgram:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
         else:
             text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
-        output.say(self._options, text)
+        output.notify(self._options, text)
         return 128 + number
 
 

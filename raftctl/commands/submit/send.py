@@ -5,11 +5,11 @@ import asyncio
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.programs import as_program
-from raftctl.cli.suggestions import as_run
+from raftctl.cli.programs import guess_argv
+from raftctl.cli.suggestions import suggest_run
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
@@ -65,9 +65,9 @@ async def submit_and_wait(
     elif isinstance(work, Submission):
         work = prepare_for_wait(client, work, follow=follow)
     # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
-    accepted = await send(options, client, work, request_id, show_ids=not (follow or options.machine))
+    accepted = await send(options, client, work, request_id, show_ids=not (follow or options.for_scripts))
     if follow:
-        output.say(options, format_submitted(accepted[0]))
+        output.notify(options, format_submitted(accepted[0]))
     else:  # a command that follows the job fetches each result before it is evicted
         warn_accepted(options, accepted)
     ids, ended = _accepted_ids(accepted), []
@@ -77,7 +77,7 @@ async def submit_and_wait(
             options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloads=downloads
         )
     finally:
-        if options.machine and not isinstance(
+        if options.for_scripts and not isinstance(
             work, list
         ):  # also if the wait has failed: the caller needs the id
             value = views.data.dump_accepted(accepted[0])
@@ -136,7 +136,7 @@ async def send(
     replies: list[Accepted | Exception] = []
 
     def unknown() -> str:
-        count = count_of(len(submissions) - len(replies), "submission")
+        count = pluralize(len(submissions) - len(replies), "submission")
         return f"{count} may or may not have been accepted"
 
     try:
@@ -147,7 +147,7 @@ async def send(
                 replies += await client.submit_many(batch)
     except asyncio.CancelledError:
         what = unknown() if isinstance(work, list) else "the cluster may have accepted the submission"
-        output.say(options, f"{what}; to be sure, {again}")
+        output.notify(options, f"{what}; to be sure, {again}")
         raise
     except errors.Unavailable as error:
         message = f"{error.message}; {unknown()}" if isinstance(work, list) else error.message
@@ -170,8 +170,8 @@ def _rejection_error(options: GlobalOptions, work: Workload, refused: list[Excep
     if isinstance(work, list):
         message = f"{len(refused)} of {len(work)} submissions were refused; the first: {first}"
         return CliError(message, getattr(first, "try_", ""), getattr(first, "exit_code", ExitCode.ERROR))
-    if isinstance(work, Submission) and isinstance(first, errors.UnknownKind) and as_program([work.kind]):
-        return UsageError(f"{work.kind} is a program, and not a kind of task", as_run(options.words))
+    if isinstance(work, Submission) and isinstance(first, errors.UnknownKind) and guess_argv([work.kind]):
+        return UsageError(f"{work.kind} is a program, and not a kind of task", suggest_run(options.argv))
     return first
 
 
@@ -179,7 +179,7 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
     """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
     ids, values = (
         _accepted_ids(accepted),
-        [views.data.dump_accepted(one) for one in accepted] if options.machine else [None],
+        [views.data.dump_accepted(one) for one in accepted] if options.for_scripts else [None],
     )
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Sequence
 
 from raftctl import views
-from raftctl.base.identifiers import is_job, number_of
-from raftctl.base.text import count_of
+from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
@@ -29,7 +29,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     }
     async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):
         if task.job_id not in found:
-            found[task.task_id] = task.state is TaskState.RUNNING, -number_of(task.task_id)
+            found[task.task_id] = task.state is TaskState.RUNNING, -parse_id(task.task_id)
     # The leader starts no task during a request, but it can between two. So cancel running work last, because that
     # frees slots. And cancel newer work first, because it may start when older work ends.
     ids = sorted(found, key=found.__getitem__)
@@ -39,9 +39,9 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     if replies:
         show_cancelled(options, replies[::-1])
     else:
-        output.say(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
+        output.notify(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
     if left := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
-        output.say(
+        output.notify(
             options, f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(left)}"
         )
 
@@ -58,7 +58,7 @@ def show_paused(options: GlobalOptions, replies: Sequence[Affected], word: str) 
         if not reply.count:
             return f"{reply.id} has already ended"
         text = (
-            f"{reply.id}: {count_of(reply.count, 'task')} {word}"
+            f"{reply.id}: {pluralize(reply.count, 'task')} {word}"
             if is_job(reply.id)
             else f"{reply.id} {word}"
         )
@@ -80,7 +80,7 @@ def show_affected(
     replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
     output.emit(
         options,
-        output.one_or_all([views.data.dump_affected(reply, count) for reply in replies]),
+        output.unwrap_single([views.data.dump_affected(reply, count) for reply in replies]),
         [reply.id for reply in replies if reply.error is None],
         lambda: "\n".join(line(reply) for reply in replies if reply.error is None),
     )
@@ -91,7 +91,7 @@ def show_affected(
 
 def _format_cancelled(reply: Affected) -> str:
     if is_job(reply.id):
-        return f"{reply.id}: {count_of(reply.count, 'task')} cancelled"
+        return f"{reply.id}: {pluralize(reply.count, 'task')} cancelled"
     if reply.state == "running":
         return f"{reply.id} is being stopped"
     if reply.count:

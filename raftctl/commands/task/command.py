@@ -8,12 +8,12 @@ import typer
 from raftctl import views
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes
-from raftctl.cli.selectors import IdKind, newest_named, resolve_ids
+from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
@@ -89,7 +89,7 @@ async def list_(
         chosen += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
     owner = await resolve_owner(client, owner, mine=mine)
     selection = TaskQuery(chosen, states, name, owner, stale, search, max_age_ms)
-    if options.machine or options.quiet:
+    if options.for_scripts or options.quiet:
         await print_task_data(options, selection.tasks(client, limit))
     else:
         await print_task_table(options, client, selection, limit or DEFAULT_LIMIT)
@@ -116,7 +116,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     tasks = await read_tasks(client, task_ids, stale=stale)
     output.emit(
         options,
-        output.one_or_all([views.data.dump_task(task) for task in tasks]),
+        output.unwrap_single([views.data.dump_task(task) for task in tasks]),
         [task.task_id for task in tasks],
         lambda: views.tasks.stack([views.tasks.render_task(task, now_ms(task.read)) for task in tasks]),
     )
@@ -161,7 +161,7 @@ async def result(
       raftctl result last
       raftctl result j3 --into frames
     """
-    ids = await newest_named(options, client, ids, runs=True)
+    ids = await resolve_newest(options, client, ids, runs=True)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
     refuse_hidden(*tasks)
@@ -198,7 +198,7 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     is_many = len(task_ids) > len(ids)
     output.emit(
         options,
-        output.one_or_all([views.data.dump_explanation(one) for one in found]),
+        output.unwrap_single([views.data.dump_explanation(one) for one in found]),
         dict.fromkeys(node.node for one in found for node in one.nodes if node.available),
         lambda: (
             views.tasks.render_reasons(found)
@@ -212,7 +212,9 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     if not is_many:
         raise_if_missing(task_ids, tasks)
     elif missing := len(task_ids) - len(tasks):
-        output.say(options, f"and {count_of(missing, 'task')} without a record: deleted, or not created yet")
+        output.notify(
+            options, f"and {pluralize(missing, 'task')} without a record: deleted, or not created yet"
+        )
 
 
 @app.command()
@@ -241,7 +243,7 @@ async def retry(
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
-    chosen = await newest_named(options, client, ids, own=True)
+    chosen = await resolve_newest(options, client, ids, own=True)
     if failed and (tasks := [ident for ident in chosen if not is_job(ident)]):
         raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
@@ -249,12 +251,12 @@ async def retry(
         for ident in chosen:
             accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
             if note := accepted[ident].note:
-                output.say(options, f"note: {note}")
+                output.notify(options, f"note: {note}")
     finally:
         if accepted:  # also after an error or Ctrl-C, so that the user does not submit these tasks twice
             output.emit(
                 options,
-                output.one_or_all(
+                output.unwrap_single(
                     [
                         views.data.dump_accepted(new) | {"retry_of": old, "revived": list(new.revived)}
                         for old, new in accepted.items()
@@ -312,7 +314,7 @@ async def purge(
             "refused": [{"id": ident, "error": str(error)} for ident, error in purged.refused],
         },
         [],
-        lambda: f"deleted {count_of(purged.count, 'record')}",
+        lambda: f"deleted {pluralize(purged.count, 'record')}",
     )
     for _, error in purged.refused:
         raise error
@@ -453,7 +455,7 @@ async def priority(
 
     def line(reply: Affected) -> str:
         if is_job(reply.id):
-            return f"{reply.id}: {count_of(reply.count, 'task')} changed to priority {number}"
+            return f"{reply.id}: {pluralize(reply.count, 'task')} changed to priority {number}"
         return f"{reply.id} has priority {number}"
 
     replies = await client.set_priority(*ids, priority=number)

@@ -87,7 +87,7 @@ async def _emit_details(
                 }
             )
             details.append(views.tasks.render_job(one, now_ms(one.read), failures))
-    output.emit(options, output.one_or_all(values), ids, lambda: views.tasks.stack(details))
+    output.emit(options, output.unwrap_single(values), ids, lambda: views.tasks.stack(details))
 
 
 @app.command()
@@ -107,7 +107,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
             else await selectors.find(client, await resolve_ids(client, one.ids, IdKind.JOBS))
         )
     ended = await wait_for_selectors(options, client, found)
-    if options.machine or options.quiet:
+    if options.for_scripts or options.quiet:
         await _emit_details(options, client, list(map(selectors.id_of, ended)), ended)
     exit_if_failed(ended)
 

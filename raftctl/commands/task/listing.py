@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from raftctl import views
-from raftctl.base.identifiers import is_job, number_of
-from raftctl.base.text import printable, to_json
+from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.text import sanitize, to_json
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
@@ -57,7 +57,7 @@ class TaskQuery:
                 yield task
             return
         found = {
-            number_of(task.task_id): task
+            parse_id(task.task_id): task
             for ident in self.ids or [""]
             async for task in self._fetch(client, ident, limit)
         }
@@ -114,7 +114,7 @@ def _print_csv(rows: Sequence[dict[str, object]]) -> None:
 
 def _escape_cell(cell: str) -> str:
     """Escape what could control a terminal. CSV can contain tabs and line breaks."""
-    return re.sub(r"[^\t\n]+", lambda found: printable(found[0]), from_utf8(cell))
+    return re.sub(r"[^\t\n]+", lambda found: sanitize(found[0]), from_utf8(cell))
 
 
 async def print_task_table(
@@ -124,10 +124,10 @@ async def print_task_table(
     found = [task async for task in selection.tasks(client, limit + 1)]
     if not found:
         stale = " (STALE: this node may not know the latest ones)" if selection.stale else ""
-        output.say(options, f"no tasks{stale}")
+        output.notify(options, f"no tasks{stale}")
         return
     tasks, read = found[-limit:], found[0].read
-    console, width = output.console(), output.width_for_lines()
+    console, width = output.make_console(), output.stdout_width()
     owner_width = views.tasks.measure_owners(tasks)
     if selection.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
         if (warning := views.style.render_staleness(read)) is not None:
@@ -139,4 +139,4 @@ async def print_task_table(
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(found) > limit:
-        output.say(options, f"there are older tasks: use --limit {limit * 10}, or -o json for all")
+        output.notify(options, f"there are older tasks: use --limit {limit * 10}, or -o json for all")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftctl import views
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
@@ -16,7 +16,7 @@ from raftctl.client.pickling import load_plain
 from raftctl.commands.render.image import MAGIC, SUFFIXES, Image, read_tile, write_image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
-from raftctl.errors import CliError, UsageError, naming_file
+from raftctl.errors import CliError, UsageError, attach_filename
 
 
 async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
@@ -34,19 +34,19 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
     wanted = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results = {}
     async for task, content in read_each(wanted, client.result):
-        with interrupts.raising():  # the program that reads stdout may be slow
-            if options.machine:
+        with interrupts.interruptible():  # the program that reads stdout may be slow
+            if options.for_scripts:
                 results[task.task_id] = views.data.dump_result(TaskResult(inline=content, blob=None))
             elif (file := options.output_file) is not None:
-                with naming_file(file):
+                with attach_filename(file):
                     _write_result(content, file)
-                output.say(options, f"wrote {file.stat().st_size} bytes to {file}")
+                output.notify(options, f"wrote {file.stat().st_size} bytes to {file}")
             else:
                 _print_result(task.task_id, content)
-    if options.machine:
+    if options.for_scripts:
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
-        with interrupts.raising():
-            output.emit(options, output.one_or_all(values), results, lambda: "")
+        with interrupts.interruptible():
+            output.emit(options, output.unwrap_single(values), results, lambda: "")
     _raise_if_failed(tasks, "no result, because only tasks that succeed have one")
 
 
@@ -63,7 +63,7 @@ def _print_result(task_id: str, content: bytes) -> None:
     if sys.stdout.isatty() and content.startswith(pickle.PROTO):
         # The result of a Python function. Other programs get the pickled bytes.
         try:
-            output.write_data(printable(repr(load_plain(content))) + "\n")
+            output.write_data(sanitize(repr(load_plain(content))) + "\n")
         except Exception as error:
             raise CliError(
                 f"the result of {task_id} is a Python object, which only Python can show",
@@ -103,7 +103,9 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
         output.emit(
             options,
-            output.one_or_all([{"task_id": task_id, "files": paths} for task_id, paths in written.items()]),
+            output.unwrap_single(
+                [{"task_id": task_id, "files": paths} for task_id, paths in written.items()]
+            ),
             [path for paths in written.values() for path in paths],
             downloads.summary,
         )

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import MAX_CONCURRENT_READS, PAGE_SIZE, AsyncClient
 from raftctl.client.errors import EVICTED, TaskNotFound
@@ -40,7 +40,7 @@ def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
 def format_subject(task_ids: Sequence[str]) -> str:
     """Return the beginning of a sentence: ``t3 has``, or ``t3 and 2 other tasks have``."""
     first, *others = task_ids
-    return f"{first} and {count_of(len(others), 'other task')} have" if others else f"{first} has"
+    return f"{first} and {pluralize(len(others), 'other task')} have" if others else f"{first} has"
 
 
 async def read_each(

@@ -11,13 +11,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.base.text import count_of, printable
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.models import Submission, Task, TaskState
-from raftctl.errors import CliError, system_error
+from raftctl.errors import CliError, format_os_error
 from raftd.errors import RaftdError
 
 
@@ -64,7 +64,7 @@ class Downloader:
         if (other := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
             apart = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
-                f"{other} and {task.task_id} have both returned {printable(name)}",
+                f"{other} and {task.task_id} have both returned {sanitize(name)}",
                 f"raftctl result {task.job_id or f'{other},{task.task_id}'} --into {apart}, "
                 "which makes a directory for each task",
             )
@@ -84,16 +84,16 @@ class Downloader:
         paths = await self._client.download_files(task, destination, check=claim)
         self._preserved_paths.update(destination.kept)
         for path in destination.kept:
-            text = f"kept {printable(str(path))}, which differs from the result of {task.task_id}"
-            output.say(self._options, f"note: {text}; to get that, delete the file and repeat the command")
+            text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
+            output.notify(self._options, f"note: {text}; to get that, delete the file and repeat the command")
         if left_out := destination.left_out:
-            text = f"{task.task_id} has returned {printable(min(left_out))}, which --out does not name"
+            text = f"{task.task_id} has returned {sanitize(min(left_out))}, which --out does not name"
             if task.task_id not in self.earlier:
                 raise CliError(text)
             self._skip_notes.append(text)  # the earlier command may have had a further --out
         if destination.missing:
             raise CliError(
-                f"{task.task_id} has returned nothing for --out {printable(destination.missing[0])}"
+                f"{task.task_id} has returned nothing for --out {sanitize(destination.missing[0])}"
             )
         written = {
             name: ref
@@ -115,34 +115,34 @@ class Downloader:
         try:
             await self.save(task)
         except asyncio.CancelledError:
-            output.say(self._options, f"not all files were written; to get them: {again}")
+            output.notify(self._options, f"not all files were written; to get them: {again}")
             raise
         except OSError as error:
-            self._failures.append(CliError(system_error(error), again))
+            self._failures.append(CliError(format_os_error(error), again))
         except RaftdError as error:
             self._failures.append(CliError(error.message, error.try_))
         else:
             return
         if task.job_id and len(self._failures) == 1:  # the job may run for hours
-            output.say(self._options, f"note: {self._failures[0].message}; the other tasks go on")
+            output.notify(self._options, f"note: {self._failures[0].message}; the other tasks go on")
 
     def finish(self) -> None:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
         if self._saved_tasks:
-            output.say(self._options, self.summary())
+            output.notify(self._options, self.summary())
         if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
-            output.say(self._options, f"note: {text}; to get them, run it again with --out NAME")
+            output.notify(self._options, f"note: {text}; to get them, run it again with --out NAME")
         if self._skip_notes:
-            tasks = count_of(len(self._skip_notes), "earlier task")
-            output.say(self._options, f"note: some files of {tasks} were left out: {self._skip_notes[0]}")
+            tasks = pluralize(len(self._skip_notes), "earlier task")
+            output.notify(self._options, f"note: some files of {tasks} were left out: {self._skip_notes[0]}")
         if self._failures:
-            first, tasks = self._failures[0], count_of(len(self._failures), "task")
+            first, tasks = self._failures[0], pluralize(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
 
     def summary(self) -> str:
         """Return how many files were written, and where."""
-        place = "this directory" if self._into == os.curdir else printable(self._into)
+        place = "this directory" if self._into == os.curdir else sanitize(self._into)
         # An archive is one blob with many files.
         counts = Counter(
             task_id for path, task_id in self._writers.items() if path not in self._preserved_paths

@@ -11,7 +11,7 @@ from functools import partial
 
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside
+from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
@@ -122,7 +122,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                 if batch.interruption is not None:
                     text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
                     later.callback(
-                        loop.call_later(_RECONNECT_NOTICE_DELAY_S, output.say, options, text).cancel
+                        loop.call_later(_RECONNECT_NOTICE_DELAY_S, output.notify, options, text).cancel
                     )
                 for change in batch.changes:
                     if change.task is not None:
@@ -133,13 +133,13 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                         break
 
     with later:
-        async with alongside(receive()):
+        async with background_task(receive()):
             yield watch
 
 
 def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]:
     """Return a context manager with the `Transcript` for a task whose output this command prints."""
-    return closing(Transcript(task_id, partial(output.say, options), is_terminal=sys.stdout.isatty()))
+    return closing(Transcript(task_id, partial(output.notify, options), is_terminal=sys.stdout.isatty()))
 
 
 async def follow_tasks(
@@ -148,7 +148,7 @@ async def follow_tasks(
     """Print the output of tasks until they have ended, one after the other. Args are as in `print_output`."""
     for task_id in task_ids:
         if len(task_ids) > 1:
-            output.say(options, f"==> {task_id} <==")
+            output.notify(options, f"==> {task_id} <==")
         async with watch_task(options, client, task_id) as watch:
             refuse_hidden(watch.task)
             if attempt:
@@ -183,7 +183,7 @@ async def follow_task(
         if attempt is None:
             return task
         if again := _describe_rerun(watch.attempt(shown), attempt):
-            output.say(options, f"{task.task_id}: {again}")
+            output.notify(options, f"{task.task_id}: {again}")
         if transcript is not None:
             # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
             await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
@@ -287,7 +287,7 @@ async def _print_attempt(
         node = "its node" if (attempt := watch.attempt(number)) is None else attempt.node
         if lost_at_s is None:
             lost_at_s = time.monotonic()
-            output.say(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
+            output.notify(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
         has_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
         if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
             raise errors.LogsGone(f"{node} has the rest, but does not answer")
@@ -317,4 +317,4 @@ async def _print_attempt(
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
             transcript.mark_incomplete(missing)
         else:
-            output.say(options, f"the rest of the output cannot be read: {missing}")
+            output.notify(options, f"the rest of the output cannot be read: {missing}")

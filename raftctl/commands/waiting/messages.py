@@ -7,14 +7,14 @@ from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
-from raftctl.base.text import printable
+from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
 from raftctl.discovery.cluster_record import HOST
-from raftctl.errors import CliError, system_error
+from raftctl.errors import CliError, format_os_error
 from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError
@@ -36,7 +36,7 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     """
     wait = f"raftctl wait {ident}"
     if isinstance(error, OSError):
-        return CliError(f"{ident} was submitted, but then this failed: {system_error(error)}", wait)
+        return CliError(f"{ident} was submitted, but then this failed: {format_os_error(error)}", wait)
     named = re.search(rf"\b{ident}\b", error.message) is not None
     message = error.message if named else f"{ident} was submitted, but then this failed: {error.message}"
     return CliError(message, error.try_ or wait, error.exit_code)
@@ -62,7 +62,7 @@ def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
         return
     shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.say(options, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
+    output.notify(options, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
 
 
 def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
@@ -85,7 +85,7 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
             zone = submission.zone or cron.local_zone()
             dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
             dates = ", ".join(cron.format_timestamp(date_ms, zone) for date_ms in dates_ms)
-            output.say(options, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
+            output.notify(options, f"{task_id} is scheduled in the zone {zone}: {dates}, ...")
 
 
 EXPLAIN_TIMEOUT_S = 1.0
@@ -127,7 +127,7 @@ async def warn_unschedulable(
         return
     for explanation in found:
         if explanation.task.state is TaskState.CANCELLED and not waits:
-            output.say(options, f"note: {views.tasks.format_outcome(explanation.task)}")
+            output.notify(options, f"note: {views.tasks.format_outcome(explanation.task)}")
         elif explanation.task.paused or (
             explanation.nodes and not any(one.fits for one in explanation.nodes)
         ):
@@ -141,7 +141,7 @@ async def report_pending(
     task_id = found.task.task_id
     explain = f"raftctl task explain {task_id}"
     if not found.nodes or any(one.fits for one in found.nodes):
-        output.say(options, f"{start}{found.summary}; for details: {explain}")
+        output.notify(options, f"{start}{found.summary}; for details: {explain}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
@@ -149,7 +149,7 @@ async def report_pending(
             nodes = [node for node in (await client.status()).nodes if node.health == "up"]
     too_large = resources.explain_oversize(found.task, nodes)
     common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
-    why = f" ({printable(too_large or ', '.join(common))})" if too_large or common else ""
-    output.say(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
+    why = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
+    output.notify(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
-        output.say(options, f"note: {_RESOURCE_SPLIT_HINT}")
+        output.notify(options, f"note: {_RESOURCE_SPLIT_HINT}")

@@ -10,10 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import count_of
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import alongside
+from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, format_rough_duration, render_bar
 from raftctl.client.errors import Unavailable
@@ -42,12 +42,12 @@ async def show_progress(
     """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `ended`."""
     with output.live_line(options) as show:
         if show is None:
-            async with alongside(_watch_for_pause(options, client, ids, ended)):
+            async with background_task(_watch_for_pause(options, client, ids, ended)):
                 yield
             return
         is_one_task = len(ids) == 1 and not is_job(ids[0])
         look = partial(_poll_task, client, ids[0]) if is_one_task else _make_totals_poller(client, ids, ended)
-        async with alongside(_refresh_loop(look, show)):
+        async with background_task(_refresh_loop(look, show)):
             yield
 
 
@@ -72,7 +72,7 @@ async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -
         tasks = await read_tasks(client, await client.current_task_ids(ident))
         paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
     ids = " ".join(sorted(paused)) or ident
-    output.say(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
+    output.notify(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
 
 
 async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
@@ -102,7 +102,7 @@ def _make_totals_poller(
         running = {row.task_id for row in rows} & task_ids - ended.keys()
         tasks = [one for one in ended.values() if isinstance(one, Task) and one.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
-        line = line or TaskProgress(ids[0] if len(ids) == 1 else count_of(total, "task"), total)
+        line = line or TaskProgress(ids[0] if len(ids) == 1 else pluralize(total, "task"), total)
         line.update(
             finished=len(tasks) + sum(job.ended for job in jobs),
             running=len(running) + sum(job.running for job in jobs),

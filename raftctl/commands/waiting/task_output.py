@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import count_of, printable, size
+from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
@@ -41,7 +41,7 @@ class LogWriter:
             # Write this to stderr, because a program may read stdout.
             line_end = "\n" if self._mid_line else ""
             output.print_error(
-                f"{line_end}... {size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+                f"{line_end}... {format_size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
             )
             self._mid_line = False
             return
@@ -97,13 +97,15 @@ async def print_output(
 def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: str = "") -> bool:
     """Print an output, below a heading on stderr if it is not empty. Return whether it has all of stdout."""
     if chunks and heading:
-        output.say(options, heading)
+        output.notify(options, heading)
     writer = LogWriter()
     for chunk in chunks:
         writer.write(chunk)
     writer.end_line()
     if superseded := max((chunk.attempt for chunk in chunks if chunk.superseded), default=0):
-        output.say(options, f"note: attempt {superseded} is not the current one: the task was started again")
+        output.notify(
+            options, f"note: attempt {superseded} is not the current one: the task was started again"
+        )
     return not any(chunk.left_out_bytes and chunk.stream is OutputStream.STDOUT for chunk in chunks)
 
 
@@ -155,10 +157,10 @@ async def print_outputs(
             is_empty = False
             _print_task(options, task, found, attempt, tail)
         if left_out := reasons.total() - len(reasons):
-            text = f"{count_of(left_out, 'more task')} ended in the same way without running"
-            output.say(options, f"{text}; to see all: raftctl task list --job {ident}")
+            text = f"{pluralize(left_out, 'more task')} ended in the same way without running"
+            output.notify(options, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
-        output.say(options, "none of these tasks has failed")
+        output.notify(options, "none of these tasks has failed")
 
 
 def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
@@ -193,15 +195,15 @@ def _print_task(
         # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
         has_started = any(one.started_at_ms is not None for one in task.attempts)
         if has_started or not (task.state is TaskState.CANCELLED and isinstance(found, LogsGone)):
-            output.say(options, f"the {missing} of {task.task_id} cannot be read: {found.message}")
+            output.notify(options, f"the {missing} of {task.task_id} cannot be read: {found.message}")
         output.write_output(stdout or b"")
     else:
         # If stdout goes to a file, the terminal would show nothing but headings.
         is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
-        heading = "" if is_alone else f"==> {task.task_id} {printable(task.title)} <=="
+        heading = "" if is_alone else f"==> {task.task_id} {sanitize(task.title)} <=="
         is_complete = _print_chunks(options, last_lines(found, tail), heading)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
-        output.say(options, views.tasks.format_outcome(task))
+        output.notify(options, views.tasks.format_outcome(task))
     return is_complete
 
 
@@ -248,7 +250,7 @@ def raise_if_incomplete(task_ids: Sequence[str]) -> None:
     """Raise CliError if there are tasks whose stdout was not printed completely."""
     if task_ids:
         first, *others = task_ids
-        tasks = f"{first} and {count_of(len(others), 'other task')}" if others else first
+        tasks = f"{first} and {pluralize(len(others), 'other task')}" if others else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
             "--stdout 'logs/{}.log', because a node keeps only 1 MiB for each task of a job",

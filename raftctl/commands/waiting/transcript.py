@@ -20,7 +20,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftctl import views
-from raftctl.cli.input_files import FREE_BYTES
+from raftctl.cli.input_files import MIN_FREE_BYTES
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
 from raftd.base.digests import Hash
@@ -168,7 +168,7 @@ class Transcript:
         if self._spool is None:
             return
         with suppress(OSError):
-            if shutil.disk_usage(self._spool.name).free >= FREE_BYTES:
+            if shutil.disk_usage(self._spool.name).free >= MIN_FREE_BYTES:
                 self._spool.write(data)
                 self._spool.flush()
                 return

@@ -7,12 +7,12 @@ from functools import partial
 import typer
 
 from raftctl import views
-from raftctl.base.identifiers import is_job, number_of
-from raftctl.base.text import count_of
+from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
-from raftctl.cli.selectors import note_meanings
+from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Submission, Task, TaskState
 from raftctl.client.reads import selectors
@@ -42,7 +42,7 @@ async def wait_for_selectors(
     options: GlobalOptions, client: AsyncClient, found: Sequence[selectors.Resolution]
 ) -> list[Task | Job]:
     """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
-    note_meanings(options, found)
+    warn_ambiguous(options, found)
     for meant in found:
         if meant.name:
             await _warn_older_failure(options, client, meant)
@@ -66,11 +66,11 @@ async def _warn_older_failure(
         limit=1,
     )
     async for task in failed:
-        is_older = number_of(task.task_id) < meant.last_task and {task.task_id, task.job_id}.isdisjoint(
+        is_older = parse_id(task.task_id) < meant.last_task and {task.task_id, task.job_id}.isdisjoint(
             meant.ids
         )
         if is_older and not task.replaced_by:
-            output.say(
+            output.notify(
                 options,
                 f"note: the older task {task.task_id} with this name has failed, which does not count here; "
                 "to get one outcome for several tasks, submit them as an array",
@@ -108,7 +108,7 @@ async def wait_for(
     def left() -> list[str]:
         return [ident for ident in ids if ident not in ended]
 
-    timeout_s = options.given_timeout_s
+    timeout_s = options.explicit_timeout_s
     try:
         if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
             await warn_unschedulable(options, client, submitted, waits=True)
@@ -145,7 +145,7 @@ async def _watch(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
 ) -> None:
     """Wait for tasks and jobs. When one of them ends, add it to `ended` and print its summary."""
-    is_silent = options.machine or options.quiet
+    is_silent = options.for_scripts or options.quiet
     streams = asyncio.Semaphore(MAX_CONCURRENT_WATCHES)
 
     def end_task(task: Task) -> None:
@@ -168,7 +168,7 @@ async def _watch(
             await client.wait(
                 task_ids,
                 on_ended=end_task,
-                on_interruption=lambda why: output.say(options, f"{why}: connecting to another node"),
+                on_interruption=lambda why: output.notify(options, f"{why}: connecting to another node"),
             )
 
 
@@ -186,13 +186,13 @@ async def _follow(
             async with watch_task(options, client, ident) as watch:
                 ended[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_complete(task)
-        output.say(options, views.tasks.format_outcome(task))
+        output.notify(options, views.tasks.format_outcome(task))
         return
     async with show_progress(options, client, ids, ended):
         task_ids = (await client.job(ident)).task_ids
         printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloads)
     ended[ident] = job = await client.wait_job(ident)
-    await _summarize(options, client, job, partial(output.say, options))
+    await _summarize(options, client, job, partial(output.notify, options))
     raise_if_incomplete(incomplete)
     if job.succeeded == job.total:
         raise_if_missing(task_ids, printed)
@@ -212,12 +212,14 @@ async def _summarize(
         for line in views.failures.format_groups(failures):
             show(line)
     except RaftdError as error:  # the job has ended in any case
-        output.say(options, f"the reasons of the failures cannot be read: {error.message}")
+        output.notify(options, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
         failed = [task for one in failures for task in one.tasks]
         # A graph cannot be retried as a whole.
         what = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.say(options, f"to run the failed tasks again: raftctl retry {what}{suggest_mem_flag(failed)}")
+        output.notify(
+            options, f"to run the failed tasks again: raftctl retry {what}{suggest_mem_flag(failed)}"
+        )
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
@@ -229,7 +231,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         raise
     for reply in replies:
         again = f"to run them again: raftctl retry {reply.id} --failed"
-        output.say(options, f"{reply.id}: {count_of(reply.count, 'task')} cancelled; {again}")
+        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {again}")
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
@@ -246,7 +248,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequenc
     Raises:
         TaskNotFound: all tasks have succeeded, but some were evicted. The others were printed.
     """
-    if not options.machine:
+    if not options.for_scripts:
         return
     tasks: dict[str, Task] = {}
     incomplete: list[str] = []
@@ -254,12 +256,15 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequenc
         found = [one] if isinstance(one, Task) else [task async for task in client.tasks(job_id=one.job_id)]
         if isinstance(one, Job) and len(found) < one.total:
             incomplete.append(one.job_id)
-            output.say(
+            output.notify(
                 options, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
             )
         tasks |= {task.task_id: task for task in sorted(found, key=lambda task: task.array_index or 0)}
     output.emit(
-        options, output.one_or_all([views.data.dump_task(task) for task in tasks.values()]), tasks, lambda: ""
+        options,
+        output.unwrap_single([views.data.dump_task(task) for task in tasks.values()]),
+        tasks,
+        lambda: "",
     )
     if incomplete:
         exit_if_failed(ended)

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from raftctl.commands.bench.timing import percentile
-from raftctl.discovery.process import marked_with, send_signal, wait_gone
+from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
 from scripts.lib.bench import report
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.rounds import figures_of
@@ -279,7 +279,7 @@ def marked() -> Iterator[str]:
         yield mark
     finally:
         for number in (signal.SIGTERM, signal.SIGKILL):
-            wait_gone([one for one in marked_with(MARK, [mark]) if send_signal(one, number)], 5.0)
+            wait_for_exit([one for one in find_by_marker(MARK, [mark]) if send_signal(one, number)], 5.0)
 
 
 # --- the machine -----------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ import textwrap
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftctl.discovery.process import marked_with, send_signal, wait_gone
+from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
 from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
 
 PYTHON = (sys.executable, "program.py")
@@ -104,7 +104,7 @@ class Original:
                 check=False,
             )
         finally:
-            left = wait_gone(marked_with(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
+            left = wait_for_exit(find_by_marker(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
             for process in left:
                 send_signal(process, signal.SIGKILL)
         source.touch()  # the clock of files can be behind that of `time`

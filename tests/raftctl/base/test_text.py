@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.base.text import printable, to_json
+from raftctl.base.text import sanitize, to_json
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surrogate pairs
 
@@ -31,13 +31,13 @@ def is_control(character: str) -> bool:
     ],
 )
 def test_control_characters_are_shown_as_python_writes_them(text: str, shown: str) -> None:
-    assert printable(text) == shown
-    assert printable(shown) == shown
+    assert sanitize(text) == shown
+    assert sanitize(shown) == shown
 
 
 @given(ANY_TEXT)
 def test_no_control_character_remains(text: str) -> None:
-    assert not any(map(is_control, printable(text)))
+    assert not any(map(is_control, sanitize(text)))
 
 
 @given(st.dictionaries(ANY_TEXT, ANY_TEXT))

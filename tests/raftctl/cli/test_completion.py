@@ -10,7 +10,7 @@ import pytest
 
 from raftctl import Client
 from raftctl.cli import completion, root
-from raftctl.cli.completion import CompleteFiles, split
+from raftctl.cli.completion import CompleteFiles, split_line
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -30,7 +30,7 @@ def local(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def offered(line: str) -> list[str]:
-    return list(completion.candidates(split(line)))
+    return list(completion.complete(split_line(line)))
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_every_source_belongs_to_a_parameter() -> None:
         for name, below in getattr(command, "commands", {}).items():
             collect(f"{path} {name}", below)
 
-    for name in root.WORDS:
-        collect(name, root.command().get_command(None, name))
+    for name in root.COMMANDS:
+        collect(name, root.get_root().get_command(None, name))
     assert set(completion._SOURCES) <= names
 
 
@@ -128,7 +128,7 @@ def test_a_shell_gets_only_the_part_that_it_replaces() -> None:
         "status\tShow the leader, running tasks and free nodes\n",
         "",
     )
-    assert answer("zsh", "", "raftctl render ")[0] == completion.FILES
+    assert answer("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
 
 
 def test_the_script_of_bash_works(tmp_path: Path) -> None:

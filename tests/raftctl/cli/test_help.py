@@ -32,8 +32,8 @@ def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
 
 
 def every_command() -> Iterator[tuple[str, Any]]:
-    for name in root.WORDS:
-        yield from commands(name, root.command().get_command(None, name))
+    for name in root.COMMANDS:
+        yield from commands(name, root.get_root().get_command(None, name))
 
 
 def check_example(line: str) -> str:
@@ -86,7 +86,7 @@ def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: py
 
 def test_every_builtin_kind_explains_its_arguments() -> None:
     for name, kind in registry.load().kinds.items():
-        text = kinds.description(kind)
+        text = kinds.describe_kind(kind)
         assert max(map(len, text.splitlines())) <= 78
         for line in EXAMPLE.findall(text):
             assert check_example(line) == ("run" if name == "shell" else "submit")
@@ -94,7 +94,7 @@ def test_every_builtin_kind_explains_its_arguments() -> None:
 
 
 def test_the_options_of_a_tile_are_listed_with_their_defaults() -> None:
-    text = kinds.description(registry.find("render-tile"))
+    text = kinds.describe_kind(registry.find("render-tile"))
     [line] = [line for line in text.splitlines() if "--seed" in line]
     assert {word.removeprefix("--") for word in line.split()[::2]} == set(frame._OPTIONS)
     assert frame.parse_args(["0", *line.split()]) == frame.parse_args(["0"])
@@ -112,7 +112,7 @@ def count(ctx: TaskContext, args: Args) -> None:
 
 def test_a_kind_with_a_short_docstring_is_explained_by_its_check() -> None:
     text = "Count.\n\nArguments: give a number\n\nExample:\n  raftctl submit count 3"
-    assert kinds.description(count) == text
+    assert kinds.describe_kind(count) == text
 
 
 def test_kinds_are_listed_and_explained(shell: Shell) -> None:

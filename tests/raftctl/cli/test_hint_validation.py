@@ -71,7 +71,7 @@ def suggestions() -> Iterator[tuple[str, list[str]]]:
         ):
             continue
         for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
-            for words in hint_validation.commands_in(text):
+            for words in hint_validation.extract_commands(text):
                 is_built = words[0] == "1" and name in BUILT
                 if words[0] not in NOT_SUGGESTED and not is_built:
                     yield f"{name}:{line}", words
@@ -98,7 +98,7 @@ def test_every_command_in_a_message_is_valid() -> None:
 )
 def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | None) -> None:
     expected = commands or [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]]
-    assert list(hint_validation.commands_in(text)) == (expected if commands is None else commands)
+    assert list(hint_validation.extract_commands(text)) == (expected if commands is None else commands)
 
 
 @pytest.mark.parametrize(
@@ -118,5 +118,5 @@ def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | 
 def test_a_command_line_is_parsed_without_running_it(
     line: str, valid: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert hint_validation.command_line(line.split()) == (f"raftctl {line}" if valid else "")
+    assert hint_validation.format_command(line.split()) == (f"raftctl {line}" if valid else "")
     assert capsys.readouterr() == ("", "")

@@ -27,14 +27,14 @@ def test_a_non_blocking_pipe_is_read_to_its_end(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(select, "select", write_while_it_waits)
     with open(source, "rb") as stream:
-        assert b"".join(input_files.pieces(stream)) == b"abc12345"
+        assert b"".join(input_files.iter_chunks(stream)) == b"abc12345"
 
 
 def test_the_first_ctrl_d_ends_the_input_of_a_terminal() -> None:
     keyboard, terminal = pty.openpty()
     with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stream:
         keys.write(b"one\ntwo\n\x04for the shell\n")
-        assert b"".join(input_files.pieces(stream)) == b"one\ntwo\n"
+        assert b"".join(input_files.iter_chunks(stream)) == b"one\ntwo\n"
 
 
 def test_a_timeout_ends_the_wait_for_a_pipe_that_stays_open() -> None:
@@ -43,6 +43,6 @@ def test_a_timeout_ends_the_wait_for_a_pipe_that_stays_open() -> None:
         with open(target, "wb", buffering=0) as writer:
             writer.write(b"abc")
             with pytest.raises(CliError, match="timed out"):
-                list(input_files.pieces(stream, 0.01))
+                list(input_files.iter_chunks(stream, 0.01))
             writer.write(b"end")
-        assert list(input_files.pieces(stream, 60)) == [b"end"]
+        assert list(input_files.iter_chunks(stream, 60)) == [b"end"]

@@ -15,7 +15,7 @@ from raftd.errors import ExitCode
 PROGRAM = """
 import asyncio, signal, time
 from raftctl.cli import app, dispatch
-from raftctl.cli.runner import caught_signals, run
+from raftctl.cli.runner import capture_signals, run
 
 now_s = 0.0
 time.monotonic = lambda: now_s  # a busy machine must not change the time between two signals
@@ -129,7 +129,7 @@ def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> Non
 def test_ctrl_c_cancels_a_coroutine_that_has_stopped_collecting_signals(tmp_path: Path) -> None:
     body = """
         async def wait():
-            with caught_signals() as signals:
+            with capture_signals() as signals:
                 press()
                 print(int(await signals.get()))
             press()

@@ -35,7 +35,7 @@ def test_an_option_overrides_a_variable_which_overrides_the_file(
     assert shell("task", "info", "t1").out == "t1\n"
     assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
     assert (GlobalOptions().timeout_s(), GlobalOptions().timeout_s(60.0)) == (30.0, 60.0)
-    assert GlobalOptions(given_timeout_s=0.5).timeout_s() == 0.5
+    assert GlobalOptions(explicit_timeout_s=0.5).timeout_s() == 0.5
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert GlobalOptions().cluster_name() == "test"
 

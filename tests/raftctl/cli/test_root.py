@@ -45,14 +45,14 @@ def test_the_help_fits_on_one_screen_and_begins_with_what_people_type_every_day(
     assert len(out.splitlines()) <= 40
     described = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
     assert described[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
-    assert {*root.WORDS, *GLOBALS} <= {*re.findall(r"[\w-]+", out)}
+    assert {*root.COMMANDS, *GLOBALS} <= {*re.findall(r"[\w-]+", out)}
 
 
 def test_every_command_has_a_help_text(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    for word in root.WORDS:
+    for word in root.COMMANDS:
         code, out, err = said(capsys, word, "--help")
         assert (code, err) == (0, ""), word
         assert out.startswith(f"Usage: raftctl {word}")

@@ -12,7 +12,7 @@ from raftctl.cli.runner import run
 
 
 def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "CLEANUP_S", 0.01)
+    monkeypatch.setattr(runner, "CLEANUP_TIMEOUT_S", 0.01)
     has_cleaned_up = []
 
     async def command() -> None:

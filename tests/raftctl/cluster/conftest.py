@@ -9,7 +9,7 @@ from raftctl.cli.dispatch import run
 from raftctl.cluster import join_files, ports
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.discovery.process import marked_with
+from raftctl.discovery.process import find_by_marker
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Ran
 
@@ -55,4 +55,4 @@ def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> 
 
     yield run_line
     run_line("cluster down --all --purge")
-    assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
+    assert find_by_marker("XDG_STATE_HOME", [str(directory.path.parent)]) == ()

@@ -17,9 +17,9 @@ from raftctl import Client, LocalCluster
 from raftctl.cluster import ports
 from raftctl.cluster.launcher import Launcher
 from raftctl.discovery import cluster_files
-from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
-from raftctl.discovery.process import identify, is_alive, marked_with, send_signal
+from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.cluster.conftest import Raftctl
@@ -42,7 +42,7 @@ def interrupt(line: str, number: int, when: Callable[[], object]) -> str:
 
 @pytest.mark.ci
 def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.running("n1"))
+    interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.live_process("n1"))
     first = directory.processes()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
     ran = raftctl("cluster up -n 1")
@@ -50,18 +50,18 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     assert ran.err.startswith("try: raftctl run echo hello\n")
     assert not is_alive(first)
 
-    second = directory.running("n1")
-    directory.forget_process("n1")  # as if the command was killed before it had written this file
+    second = directory.live_process("n1")
+    directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
     assert raftctl("cluster up").out == "c: already running, 1 node, n1 leads\n"
-    assert directory.running("n1") == second
+    assert directory.live_process("n1") == second
     assert raftctl("node pause n1").out == "paused n1\n"
     assert raftctl("cluster start").err == "note: resumed n1\n"
 
     assert second is not None
     send_signal(second, signal.SIGKILL)  # the process may still exist when the next command begins
     assert raftctl("cluster start --no-wait -o json").value["started"] == ["n1"]
-    third = directory.running("n1")
-    directory.forget_process("n1")  # this time the node does not have its lock yet, so it is started twice
+    third = directory.live_process("n1")
+    directory.remove_pid_file("n1")  # this time the node does not have its lock yet, so it is started twice
     assert raftctl("cluster start -o json").value["leader"] == "n1"
     assert raftctl("cluster list -o json").value[0]["state"] == "running"
     assert raftctl("cluster stop").out == "c: stopped n1\n"
@@ -72,7 +72,7 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
 def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
-    said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.running("n1"))
+    said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
     assert said == "interrupted; to go on: raftctl cluster up -n 1\n"
     assert not directory.exists()
     said = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
@@ -105,7 +105,7 @@ def test_nodes_get_new_ports_and_run_although_another_one_fails(
     monkeypatch.setattr(cluster_files, "replace_file", full)
     said = raftctl("node start w1", ExitCode.ERROR).err
     assert said.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
-    assert marked_with(MARK_VARIABLE, [directory.mark(directory.require(), "w1")]) == ()
+    assert find_by_marker(MARKER_VARIABLE, [directory.marker(directory.require(), "w1")]) == ()
 
 
 @pytest.mark.ci
@@ -124,10 +124,10 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
     assert [row["labels"]["gpus"] for row in raftctl("node list -o json").value] == ["4,6", "5"]
-    leader = directory.running("n1")
+    leader = directory.live_process("n1")
     (directory.data("w1") / "identity.json").write_text("damaged")
     raftctl("cluster restart --rolling", ExitCode.DEGRADED)
-    assert directory.running("n1") == leader
+    assert directory.live_process("n1") == leader
 
 
 async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
@@ -136,7 +136,7 @@ async def test_a_local_cluster_works_where_an_event_loop_runs(directory: Cluster
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"
     assert cluster_files.cluster_names() == ()
-    assert marked_with("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
+    assert find_by_marker("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
 
 
 def test_a_killed_rolling_restart_leaves_no_node_drained(
@@ -172,13 +172,13 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
         raftctl("node restart n3")
     with Client("c") as client:
         client.admin.remove_member("n3")  # as an interrupted `node remove n3` does
-    wait_until(lambda: directory.running("n3") is None, 60, "the removed node to end")
+    wait_until(lambda: directory.live_process("n3") is None, 60, "the removed node to end")
     assert raftctl("cluster start", ExitCode.DEGRADED).err.endswith("\ntry: raftctl node remove n3\n")
     raftctl("node remove n3")
     raftctl("cluster stop")
     (directory.data("n2") / "identity.json").write_text("damaged")
     assert "error: no quorum: 1 of 2 members run" in raftctl("cluster start", ExitCode.UNAVAILABLE).err
-    assert directory.running("n1") is not None
+    assert directory.live_process("n1") is not None
 
 
 def test_a_node_of_an_interrupted_addition_is_started_and_named(

@@ -4,7 +4,7 @@ import pytest
 
 from raftctl.client.nodes import Member, Membership
 from raftctl.cluster.membership import check_quorum_without, explain_non_voter, explain_pending_removal
-from raftctl.discovery.endpoints import start_command
+from raftctl.discovery.endpoints import local_start_hint
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
@@ -24,12 +24,14 @@ def members(voters: str, learners: str = "", *, joint: bool = False) -> Membersh
     ],
 )
 def test_a_member_may_be_removed_if_most_other_voters_are_up(before: Membership, answering: str) -> None:
-    check_quorum_without("n1", before, answering.split(), start_command)
+    check_quorum_without("n1", before, answering.split(), local_start_hint)
 
 
 def test_a_removal_that_would_lose_the_quorum_names_a_voter_to_start() -> None:
     with pytest.raises(CliError, match="would lose the quorum: 2 of 4 other voters are up") as caught:
-        check_quorum_without("n1", members("n1 n2 n3 n4 n5", "n6"), ["n1", "n2", "n3", "n6"], start_command)
+        check_quorum_without(
+            "n1", members("n1 n2 n3 n4 n5", "n6"), ["n1", "n2", "n3", "n6"], local_start_hint
+        )
     assert caught.value.try_ == "raftctl node start n4, or remove n4 first; or --force"
     assert caught.value.exit_code == ExitCode.REJECTED
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftctl.cluster.resource_split import ResourceSplit, Share, assign_labels, split_resources
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
 from raftd.base import capacity
@@ -81,10 +81,10 @@ def test_the_machine_is_looked_at_again_only_if_no_node_runs(
     assert process is not None
     directory.write_process("n1", process)
     assert gpus() == ["0", "1", "", ""]
-    directory.shares_file.write_text("damaged")
-    with pytest.raises(BrokenState):
+    directory.resource_split_file.write_text("damaged")
+    with pytest.raises(CorruptState):
         gpus()
-    directory.forget_process("n1")
+    directory.remove_pid_file("n1")
     assert gpus() == ["GPU-a", "GPU-b", "", ""]
 
 

@@ -55,7 +55,7 @@ def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirect
     words = "/unable to apply entry 1/was removed from/node replace/\udcff"
     failure = refused(directory, "n3", AlreadyInitialised(words, "it is not empty"))
     assert failure.try_ == "choose an empty or a new directory: raftctl node start n3"
-    assert (directory.absent()["n3"], directory.failed_entries()) == ("down", {})
+    assert (directory.unavailable_nodes()["n3"], directory.failed_entries()) == ("down", {})
 
 
 def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
@@ -64,8 +64,8 @@ def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
     failure = refused(directory, "n3", LOST)
     assert failure.message == f"n3 exited during its start (exit code 3): {LOST.message}"
     assert (failure.log_lines, failure.try_) == (("error: refused",), "raftctl node replace n3")
-    assert directory.wake_command("n3") == "raftctl node replace n3"
-    assert directory.wake_command("n2") == "raftctl node start n2"
+    assert directory.recovery_hint("n3") == "raftctl node replace n3"
+    assert directory.recovery_hint("n2") == "raftctl node start n2"
     assert Degraded(stopped, [failure]).exit_code is ExitCode.DEGRADED
     assert refused(directory, "w1", LOST).try_ == "raftctl node remove w1, then raftctl node add --worker"
     for name in ("n2", "n3"):
@@ -81,9 +81,9 @@ def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_
     directory: ClusterDirectory, stopped: ClusterRecord, raftctl: Raftctl
 ) -> None:
     error = EntryFailed(17, ZeroDivisionError("a bug"))
-    directory.seen |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
+    directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
     first = refused(directory, "n1", error)
-    del directory.seen["n2"]
+    del directory.remote_status["n2"]
     assert first.try_ == "raftctl node replace n1"
     second = refused(directory, "n2", error)
     assert second.try_.endswith("--accept-loss")

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from raftctl.cluster import machines, ports
 from raftctl.cluster.launcher import Launcher
-from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
-from raftctl.discovery.cluster_record import OLD_FORMAT, ClusterRecord
-from raftctl.discovery.locks import exclusive, trying
+from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.cluster_record import LEGACY_FORMAT, ClusterRecord
+from raftctl.discovery.locks import lock_cluster, try_lock
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
@@ -90,7 +90,7 @@ def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
 ) -> None:
     monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
     monkeypatch.setattr(machines, "ORPHAN_GRACE_S", 0.1)
-    deaf, left, bystander = start(), start(**{MARK_VARIABLE: directory.mark(stopped, "n2")}), start()
+    deaf, left, bystander = start(), start(**{MARKER_VARIABLE: directory.marker(stopped, "n2")}), start()
     directory.write_process("n1", deaf)
     directory.write_process("n3", replace(bystander, started="0"))  # n3 had this pid before
     assert states(raftctl) == ["degraded"]
@@ -107,7 +107,7 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
-    directory.write(replace(stopped, format=OLD_FORMAT))
+    directory.write(replace(stopped, format=LEGACY_FORMAT))
     for path in directory.path.glob("*.join"):
         path.write_text("join_file = 1")
     node = start()
@@ -128,7 +128,7 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
 def test_a_copy_of_a_cluster_does_not_control_the_original(
     raftctl: Raftctl, directory: ClusterDirectory, stopped: ClusterRecord, start: Start
 ) -> None:
-    node = start(**{MARK_VARIABLE: directory.mark(stopped, "n1")})
+    node = start(**{MARKER_VARIABLE: directory.marker(stopped, "n1")})
     directory.write_process("n1", node)
     shutil.copytree(directory.path, directory.path.with_name("copy"))
     assert raftctl("cluster down copy").out == "deleted copy\n"
@@ -215,14 +215,14 @@ def test_a_look_at_the_lock_does_not_make_a_starting_node_fail(
 ) -> None:
     (tmp_path / "lock").touch()
     with ExitStack() as looking:
-        assert looking.enter_context(trying(tmp_path / "lock", fcntl.LOCK_SH))
+        assert looking.enter_context(try_lock(tmp_path / "lock", fcntl.LOCK_SH))
         monkeypatch.setattr("time.sleep", lambda _: looking.close())
         RealFileSystem().lock(str(tmp_path / "lock")).release()
 
 
 @pytest.mark.usefixtures("stopped")
 def test_a_second_change_names_the_process_of_the_first(raftctl: Raftctl) -> None:
-    with exclusive("c", 1):
+    with lock_cluster("c", 1):
         said = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
     assert f"cluster 'c' is being changed by pid {os.getpid()}" in said
 

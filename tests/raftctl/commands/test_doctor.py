@@ -16,8 +16,8 @@ import pytest
 from raftctl import __version__
 from raftctl.cli.dispatch import run
 from raftctl.commands import doctor
-from raftctl.commands.doctor import Situation
-from raftctl.discovery.cluster_files import MARK_VARIABLE, ClusterDirectory
+from raftctl.commands.doctor import Runbook
+from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.process import identify
 from raftd.base import last_error
 from raftd.errors import ExitCode
@@ -67,34 +67,34 @@ def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 
 
-FAULTS: dict[Situation, Callable[[ThreadedCluster], object]] = {
-    Situation.NODE_DOWN: lambda cluster: cluster.stop("n2"),
-    Situation.DISK_FULL: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", disk_full=True),
-    Situation.DISK_LOST: lambda cluster: cluster.nodes["n1"].lie(
+FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
+    Runbook.NODE_DOWN: lambda cluster: cluster.stop("n2"),
+    Runbook.DISK_FULL: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", disk_full=True),
+    Runbook.DISK_LOST: lambda cluster: cluster.nodes["n1"].lie(
         "NodeInfo", peers=[PeerProgress(name="n2", progress="lost")]
     ),
-    Situation.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].lie(
+    Runbook.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].lie(
         "NodeInfo", clock_ms=round(time.time() + 2 * HOUR_S) * 1000
     ),
-    Situation.SLOW_NODE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", late_ms=900),
-    Situation.CERTIFICATE: lambda cluster: cluster.nodes["n2"].lie(
+    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", late_ms=900),
+    Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].lie(
         "NodeInfo", old_certificate_ends_ms=1_800_000_000_000
     ),
-    Situation.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
-    Situation.RESTORE: cordon_all,
+    Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].lie("NodeInfo", version="0.0.9"),
+    Runbook.RESTORE: cordon_all,
 }
 """What a test does to a cluster for each situation. Those that need files have tests of their own."""
 
 
 def test_the_page_has_a_row_for_each_situation() -> None:
-    assert set(rows()) == {*Situation, "move"}, "doctor cannot see that somebody wants to move a cluster"
+    assert set(rows()) == {*Runbook, "move"}, "doctor cannot see that somebody wants to move a cluster"
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
 def test_a_situation_is_named_with_the_words_of_the_page(
-    shell: Shell, cluster: ThreadedCluster, situation: Situation
+    shell: Shell, cluster: ThreadedCluster, situation: Runbook
 ) -> None:
     FAULTS[situation](cluster)
     found = [one for one in shell("doctor", "-o", "json").value if one["see"]]
@@ -120,7 +120,7 @@ def test_a_lost_majority_is_named(
     found = json.loads(capsys.readouterr().out)
     ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
     assert see == "docs/operations.md#two-disks-lost"
-    assert rows()[Situation.MAJORITY_LOST].messages[0] in shape(message)
+    assert rows()[Runbook.MAJORITY_LOST].messages[0] in shape(message)
 
 
 @pytest.mark.usefixtures("_impatient")
@@ -146,7 +146,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
     assert all(error.message in one["message"] for one in errors)
     ((message, try_, see),) = ((one["message"], one["try"], one["see"]) for one in errors if one["try"])
     assert (try_.endswith("--accept-loss"), see) == (True, "docs/operations.md#failed-entry")
-    assert rows()[Situation.FAILED_ENTRY].messages[0] in shape(message)
+    assert rows()[Runbook.FAILED_ENTRY].messages[0] in shape(message)
 
 
 @pytest.mark.cluster(3)
@@ -208,7 +208,7 @@ def test_processes_of_a_deleted_cluster_are_named(
 ) -> None:
     program = [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"]
     with subprocess.Popen(
-        program, env={**os.environ, MARK_VARIABLE: "deleted/n1/7"}, stdout=subprocess.PIPE
+        program, env={**os.environ, MARKER_VARIABLE: "deleted/n1/7"}, stdout=subprocess.PIPE
     ) as left:
         assert left.stdout is not None
         left.stdout.readline()
@@ -227,13 +227,13 @@ def test_the_processes_of_a_paused_node_are_not_left_over(
         "-c",
         "import os, signal; print(flush=True); os.kill(os.getpid(), signal.SIGSTOP)",
     ]
-    mark = local.mark(local.require(), "n1")
-    with subprocess.Popen(program, env={**os.environ, MARK_VARIABLE: mark}, stdout=subprocess.PIPE) as node:
+    mark = local.marker(local.require(), "n1")
+    with subprocess.Popen(program, env={**os.environ, MARKER_VARIABLE: mark}, stdout=subprocess.PIPE) as node:
         try:
             identity = identify(node.pid)
             assert identity is not None
             local.write_process("n1", identity)
-            wait_until(lambda: local.absent() == {"n1": "paused"}, 10, "the pause")
+            wait_until(lambda: local.unavailable_nodes() == {"n1": "paused"}, 10, "the pause")
             found = checked(capsys)
         finally:
             node.kill()  # a paused process never ends by itself

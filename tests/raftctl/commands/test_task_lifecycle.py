@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.cli.root import SHORT_FORMS
+from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.errors import NoLeader, TaskNotFound
@@ -634,7 +634,7 @@ def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: Thread
     cluster.end("t1", inline=b"one")
     assert shell("result", "last").out == "one"
     assert "t1 succeeded" in shell("wait", "last").out
-    for word, whole in SHORT_FORMS.items():
+    for word, whole in ALIASES.items():
         assert shell(word, "--help").out == shell(*whole, "--help").out
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftctl.cluster import join_files, ports
 from raftctl.discovery import cluster_files, locks
-from raftctl.discovery.cluster_files import BrokenState, ClusterDirectory
+from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.discovery.cluster_record import FORMAT, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import ProcessIdentity
 from raftctl.errors import CliError
@@ -50,7 +50,7 @@ def test_a_record_with_wrong_keys_or_values_is_refused(directory: ClusterDirecto
         ("4001", '"port"'),
     ):  # `up` deletes an incomplete cluster
         file.write_text(text.replace(right, wrong))
-        with pytest.raises(BrokenState, match=f"{wrong[1:-1]}"):
+        with pytest.raises(CorruptState, match=f"{wrong[1:-1]}"):
             directory.read()
 
 
@@ -99,7 +99,10 @@ def test_a_disk_without_file_locks_is_refused(
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    with pytest.raises(CliError, match=f"{tmp_path}.* has no file locks") as caught, locks.exclusive("c", 1):
+    with (
+        pytest.raises(CliError, match=f"{tmp_path}.* has no file locks") as caught,
+        locks.lock_cluster("c", 1),
+    ):
         pass
     assert "XDG_STATE_HOME" in caught.value.try_
 
@@ -140,7 +143,7 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
 def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirectory, text: str) -> None:
     directory.create(RECORD)
     (directory.path / "cluster.json").write_text(text, encoding="latin-1")
-    with pytest.raises(BrokenState) as caught:
+    with pytest.raises(CorruptState) as caught:
         directory.read()
     assert "--purge" in caught.value.try_
 
@@ -153,8 +156,8 @@ def test_a_process_reads_back_and_is_forgotten(directory: ClusterDirectory) -> N
     assert found is not None
     assert found.identity == ProcessIdentity(77, "then")
     assert directory.processes() == {"n1": found.identity}
-    directory.forget_process("n1")
-    directory.forget_process("n1")
+    directory.remove_pid_file("n1")
+    directory.remove_pid_file("n1")
     assert directory.processes() == {}
 
 

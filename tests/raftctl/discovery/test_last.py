@@ -75,14 +75,14 @@ def test_each_terminal_has_its_own_last_submission() -> None:
         program = [sys.executable, "-c", "from raftctl.discovery import last; print(last.noted('default'))"]
         child = f"__import__('subprocess').check_output({program!r})"
         assert "t1" in first.evaluate(child), "a program that is started in a terminal belongs to it"
-    assert last.noted("default") == ("", ""), "this process has another session"
+    assert last.load_submission("default") == ("", ""), "this process has another session"
 
 
 def test_the_files_of_closed_terminals_are_removed() -> None:
     with terminals(1) as (old,):
         old.evaluate("last.note('default', 't1', 'a')")
     assert len(list((state_home() / "_last").iterdir())) == 1
-    last.note("default", "t2", "b")
+    last.save_submission("default", "t2", "b")
     [left] = (state_home() / "_last").iterdir()
     assert left.read_text() == "t2 b"
 
@@ -90,18 +90,18 @@ def test_the_files_of_closed_terminals_are_removed() -> None:
 def test_a_file_that_cannot_be_written_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
-    last.note("default", "t1", "a")
-    assert last.noted("default") == ("", "")
+    last.save_submission("default", "t1", "a")
+    assert last.load_submission("default") == ("", "")
 
 
 def test_a_process_without_a_session_has_no_last_submission(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getsid", lambda _: 0)  # as in a container whose first process began elsewhere
-    last.note("default", "t1", "a")
-    assert last.noted("default") == ("", "")
+    last.save_submission("default", "t1", "a")
+    assert last.load_submission("default") == ("", "")
 
 
 def test_a_task_has_no_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTD_PRIORITY", "0")
-    last.note("default", "t1", "a")
-    assert last.noted("default") == ("", "")
+    last.save_submission("default", "t1", "a")
+    assert last.load_submission("default") == ("", "")
     assert not (state_home() / "_last").exists()

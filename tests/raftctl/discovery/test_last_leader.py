@@ -48,16 +48,16 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedClust
 def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     """A follower would forward the submission, and the answer does not name the leader."""
     cluster.lead("n2")
-    last.note_leader(cluster.nodes["n3"].address)
+    last.save_leader(cluster.nodes["n3"].address)
     shell("submit", "-q", "noop")
-    assert last.noted_leader() == cluster.nodes["n2"].address
+    assert last.load_leader() == cluster.nodes["n2"].address
 
 
 @pytest.mark.cluster(2)
 def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: ThreadedCluster) -> None:
     """It would get the token of this cluster."""
     with ThreadedCluster() as other:
-        last.note_leader(other.nodes["n1"].address)
+        last.save_leader(other.nodes["n1"].address)
         assert asked_by(shell, cluster, "submit", "noop") == {"n1"}
         assert not other.nodes["n1"].calls
 

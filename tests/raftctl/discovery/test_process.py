@@ -38,12 +38,12 @@ def identity(child: "subprocess.Popen[bytes]") -> process.ProcessIdentity:
 def test_a_process_is_found_running_paused_and_gone(
     child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity
 ) -> None:
-    assert process.state_of(identity) is ProcessState.RUNNING
+    assert process.get_state(identity) is ProcessState.RUNNING
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.state_of(identity) is ProcessState.PAUSED, 30, "the child to be paused")
+    wait_until(lambda: process.get_state(identity) is ProcessState.PAUSED, 30, "the child to be paused")
     assert process.send_signal(identity, signal.SIGKILL)
-    assert process.wait_gone([identity], 5) == ()
-    assert process.state_of(identity) is ProcessState.GONE
+    assert process.wait_for_exit([identity], 5) == ()
+    assert process.get_state(identity) is ProcessState.GONE
 
 
 def test_a_zombie_is_gone(child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity) -> None:
@@ -81,24 +81,24 @@ def test_a_process_is_not_gone_before_its_last_thread_has_ended() -> None:
     """A killed node holds its port until its last thread has ended. ``raftctl kill`` must not return before that."""
     with half_ended_process() as found:
         assert process.is_alive(found)
-        assert process.is_ending(found)
+        assert process.is_exiting(found)
         assert process.send_signal(found, signal.SIGKILL)
-        assert process.wait_gone([found], 10) == ()
-        assert not process.is_ending(found)
+        assert process.wait_for_exit([found], 10) == ()
+        assert not process.is_exiting(found)
 
 
 def test_running_and_paused_processes_are_not_ending(identity: process.ProcessIdentity) -> None:
-    assert not process.is_ending(identity)
+    assert not process.is_exiting(identity)
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.state_of(identity) is ProcessState.PAUSED, 20, "the child to be paused")
-    assert not process.is_ending(identity)
+    wait_until(lambda: process.get_state(identity) is ProcessState.PAUSED, 20, "the child to be paused")
+    assert not process.is_exiting(identity)
 
 
 def test_another_process_with_the_same_pid_is_not_signalled(
     child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity
 ) -> None:
     earlier = dataclasses.replace(identity, started=identity.started + "1")
-    assert process.state_of(earlier) is ProcessState.GONE
+    assert process.get_state(earlier) is ProcessState.GONE
     assert not process.send_signal(earlier, signal.SIGKILL)
     assert process.is_alive(identity)
 
@@ -117,9 +117,9 @@ def test_ps_agrees_with_proc(
     monkeypatch.setattr(process, "LINUX", False)
     found = process.identify(child.pid)
     assert found is not None
-    assert process.state_of(found) is ProcessState.RUNNING
+    assert process.get_state(found) is ProcessState.RUNNING
     assert (
-        process.state_of(dataclasses.replace(found, started="Thu Jan 1 00:00:00 1970")) is ProcessState.GONE
+        process.get_state(dataclasses.replace(found, started="Thu Jan 1 00:00:00 1970")) is ProcessState.GONE
     )
     child.kill()
     child.wait()
@@ -128,7 +128,7 @@ def test_ps_agrees_with_proc(
 
 def test_waiting_gives_up_when_its_time_is_over(identity: process.ProcessIdentity) -> None:
     before = time.monotonic()
-    assert process.wait_gone([identity], 0.1) == (identity,)
+    assert process.wait_for_exit([identity], 0.1) == (identity,)
     assert time.monotonic() - before >= 0.1
 
 
@@ -137,6 +137,6 @@ def test_processes_are_found_by_their_environment(identity: process.ProcessIdent
     expected = (identity,) if process.LINUX else ()
     own = [str(os.getpid())]
     wait_until(
-        lambda: process.marked_with(MARK, own) == expected, 5, "the child's new environment to be seen"
+        lambda: process.find_by_marker(MARK, own) == expected, 5, "the child's new environment to be seen"
     )
-    assert process.marked_with(MARK, ["nobody"]) == ()
+    assert process.find_by_marker(MARK, ["nobody"]) == ()

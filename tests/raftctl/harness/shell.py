@@ -33,7 +33,7 @@ class Shell:
     def __init__(self, cluster: ThreadedCluster, capture: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
         self._capture = capture
-        last.note_leader("")  # the leader of an earlier test may have had a port that this cluster has now
+        last.save_leader("")  # the leader of an earlier test may have had a port that this cluster has now
 
     def __call__(self, *words: str) -> Ran:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftctl.base.durations import clock
-from raftctl.base.text import size
+from raftctl.base.durations import format_time
+from raftctl.base.text import format_size
 from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.client.errors import NoQuorum
 from raftctl.views import failures, raft, status, tasks
 from tests.raftctl.views.samples import NOW, attempt, drawn, node_info, node_row, task, view
 
-ENDED = clock(NOW - 58_000)
+ENDED = format_time(NOW - 58_000)
 PAGE = f"""\
 n5 is lost. n3 leads, and the work goes on.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
@@ -229,7 +229,7 @@ def test_the_table_of_members() -> None:
 
 def test_sizes_are_shown_with_units() -> None:
     sizes = (0, 812, 1023, 4200, 63 << 20, 5 << 40, 1 << 60)
-    assert [size(count) for count in sizes] == [
+    assert [format_size(count) for count in sizes] == [
         "0 B", "812 B", "1023 B", "4.1 KiB", "63 MiB", "5.0 TiB", "1048576 TiB",
     ]  # fmt: skip
 

@@ -18,7 +18,7 @@ from raftctl import Client
 from raftctl.cluster import partitions
 from raftctl.cluster.partitions import Cut
 from raftctl.discovery.cluster_files import replace_file
-from raftctl.discovery.process import is_alive, send_signal, wait_gone
+from raftctl.discovery.process import is_alive, send_signal, wait_for_exit
 from tests.e2e.conftest import ProcessCluster
 from tests.support import wait_until
 from tests.verification.workload.history import FAULT, History
@@ -251,7 +251,7 @@ class MixedNemesis(Nemesis):
         process = self._cluster.process(victim)
         assert process is not None, f"{victim} ended by itself"
         self._signal(signal.SIGKILL, victim)
-        assert not wait_gone([process], 60), f"{victim} survives SIGKILL"
+        assert not wait_for_exit([process], 60), f"{victim} survives SIGKILL"
         # Move it first, because the node's tasks may still write files.
         lost = (self._cluster.directory / victim / "data").rename(self._cluster.home / f"lost-{victim}")
 

@@ -100,8 +100,8 @@ def test_a_join_file_contains_the_addresses_and_the_token(
     cluster.submit()
     assert run([*words, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
-    monkeypatch.setattr(completion, "ANSWER_S", 10)
-    assert completion.candidates([*words, "logs", "t"]) == {"t1": "noop (pending)"}
+    monkeypatch.setattr(completion, "RPC_TIMEOUT_S", 10)
+    assert completion.complete([*words, "logs", "t"]) == {"t1": "noop (pending)"}
     assert run([*words, "cluster", "stop"]) == ExitCode.USAGE
     assert way in capsys.readouterr().err
 

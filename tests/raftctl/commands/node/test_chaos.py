@@ -109,7 +109,7 @@ def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
 def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     """An empty name usually comes from a shell variable that is not set. It must not select all nodes."""
     raftctl("isolate", "n3")
-    before = directory.read_cuts()
+    before = directory.read_partitions()
     for words in (
         ("heal", ""),
         ("kill", "n1", ""),
@@ -124,14 +124,14 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
     assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
     assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
-    assert (directory.read_cuts(), directory.absent()) == (before, {})
+    assert (directory.read_partitions(), directory.unavailable_nodes()) == (before, {})
 
 
 def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    directory.cuts_file.write_text("[[")
+    directory.partitions_file.write_text("[[")
     assert "raftctl heal" in raftctl("isolate", "n1").err
     assert raftctl("heal").out == "no cuts\n"
-    assert not directory.cuts_file.exists()
+    assert not directory.partitions_file.exists()
 
 
 def test_cuts_need_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.commands.submit.common_mistakes import warn_interactive
-from raftctl.discovery.target import check_cluster_name
+from raftctl.discovery.target import validate_cluster_name
 from raftctl.errors import UsageError
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -88,5 +88,5 @@ def test_a_directory_is_an_option_and_not_a_program() -> None:
 @pytest.mark.parametrize("name", ["tcp://127.0.0.1:8786", "127.0.0.1:8786"])
 def test_an_address_is_not_taken_for_the_name_of_a_cluster(name: str) -> None:
     with pytest.raises(UsageError, match="is an address") as refused:
-        check_cluster_name(name)
+        validate_cluster_name(name)
     assert refused.value.try_.startswith('address="127.0.0.1:8786"')

@@ -51,7 +51,7 @@ def print_attempts(
 @pytest.fixture(autouse=True)
 def _temporary_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(_transcript, "FREE_BYTES", 0)
+    monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 0)
 
 
 @settings(max_examples=200 * EFFORT)
@@ -93,7 +93,7 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert print_attempts([[b"ab"], [b"x", b"y"], [b"a", b"bc"]]) == (b"ab|c", "")
-    monkeypatch.setattr(_transcript, "FREE_BYTES", 1 << 62)
+    monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 1 << 62)
     assert print_attempts([[b"a"], [b"b"]])[1].endswith("not the same as before")
     assert not list(tmp_path.iterdir())
 
