@@ -22,7 +22,7 @@ async def resolve_ids(
     client: AsyncClient, words: Iterable[str], want: IdKind = IdKind.ALL, **how: bool
 ) -> list[str]:
     """Return all ids that these words mean, each once. The options and errors are those of `names.find`."""
-    found = await selectors.find(client, words, about_jobs=want is IdKind.JOBS, **how)
+    found = await selectors.resolve(client, words, prefer_jobs=want is IdKind.JOBS, **how)
     ids, stale = [ident for one in found for ident in one.ids], how.get("stale", False)
     return list(
         dict.fromkeys([one for ident in ids for one in await _convert(client, ident, want, stale=stale)])
@@ -33,7 +33,7 @@ async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, words: Iterable[str], **how: bool
 ) -> list[str]:
     """Do the same as `resolve_ids`, but take only the newest task or job of each name, and print a note about others."""
-    found = await selectors.find(client, words, **how)
+    found = await selectors.resolve(client, words, **how)
     warn_ambiguous(options, found, only_newest=True)
     return list(dict.fromkeys(one.newest for one in found))
 
@@ -45,8 +45,8 @@ def warn_ambiguous(
     for one in found:
         if one.age:
             output.notify(options, f"note: {one.name} means {one.newest}, which ended {one.age}")
-        if only_newest and one.left_out:
-            output.notify(options, f"note: {one.left_out}")
+        if only_newest and one.ambiguity_warning:
+            output.notify(options, f"note: {one.ambiguity_warning}")
 
 
 async def _convert(client: AsyncClient, ident: str, want: IdKind, *, stale: bool) -> Iterable[str]:

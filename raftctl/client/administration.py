@@ -8,10 +8,10 @@ from pathlib import Path
 from raftctl.base.arguments import validate_methods
 from raftctl.client import errors, wire
 from raftctl.client import nodes as n
-from raftctl.client.blobs.backups import SILENCE_S, write_backup
+from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
 from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
-from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.sender import Sender
 from raftd.backup.archive import Checked
 from raftd.pb import admin_pb2 as admin
@@ -40,16 +40,16 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        limit_s = self._sender.limit_s(timeout_s)
-        answers = await probe.ask_all(self._router, min(limit_s, timeouts.NODE_ANSWERS_S))
-        if probe.leading(answers.infos.values()) is None:
-            await answers.ask_named_leader()
-        leader = probe.leading(answers.infos.values())
+        limit_s = self._sender.resolve_timeout(timeout_s)
+        answers = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
+        if probe.find_leader(answers.infos.values()) is None:
+            await answers.query_reported_leader()
+        leader = probe.find_leader(answers.infos.values())
         chosen = leader or max(answers.infos.values(), key=lambda info: info.last_applied, default=None)
         if chosen is None:
-            raise diagnosis.no_node_answers(self._router)
+            raise diagnosis.unreachable_error(self._router)
         answer = await self._ask(chosen.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
-        return wire.membership(answer, chosen.name, leads=leader is not None)
+        return wire.decode_membership(answer, chosen.name, leads=leader is not None)
 
     async def add_member(
         self,
@@ -166,20 +166,20 @@ class Administration:
             NodeNotFound: no node has this name.
             NodeUnreachable: the node does not answer.
         """
-        limit_s, request = self._sender.limit_s(timeout_s), admin.NodeInfoRequest()
+        limit_s, request = self._sender.resolve_timeout(timeout_s), admin.NodeInfoRequest()
         try:
             address, worker = await self._address_of(node, limit_s), ""
         except errors.NodeNotFound:
             address, worker = self._router.nodes.best, node
-        answer = await self._router.ask(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
+        answer = await self._router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
         return wire.NODE_INFO.from_message(answer)
 
-    async def node_infos(self, *, timeout_s: float = timeouts.NODE_ANSWERS_S) -> dict[str, n.NodeInfo]:
+    async def node_infos(self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S) -> dict[str, n.NodeInfo]:
         """Return the `NodeInfo` of each known node that answers, by name."""
-        return (await probe.ask_all(self._router, timeout_s)).infos
+        return (await probe.probe_all(self._router, timeout_s)).infos
 
     async def ask_all_nodes(
-        self, *, timeout_s: float = timeouts.NODE_ANSWERS_S
+        self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S
     ) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
         """Return the `NodeInfo` of each member that answers, by name, and the names of the other members.
 
@@ -188,15 +188,15 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        answers = await probe.ask_all(self._router, timeout_s)
+        answers = await probe.probe_all(self._router, timeout_s)
         if not answers.infos:
-            raise diagnosis.no_node_answers(self._router)
-        await probe.learn_members(self._router, timeout_s)
-        await answers.ask_new()
-        return answers.infos, answers.silent_names()
+            raise diagnosis.unreachable_error(self._router)
+        await probe.discover_members(self._router, timeout_s)
+        await answers.query_new()
+        return answers.infos, answers.unreachable_names()
 
     def watch_raft(
-        self, *, follow: bool = True, answer_s: float = timeouts.NODE_ANSWERS_S
+        self, *, follow: bool = True, answer_s: float = timeouts.CLUSTER_PROBE_S
     ) -> AsyncGenerator[n.RaftUpdate, None]:
         """Yield the elections, votes, cuts and other Raft events of all nodes. Works without a leader.
 
@@ -239,7 +239,7 @@ class Administration:
         allow_missing: bool = False,
         without_results: bool = False,
         force: bool = False,
-        timeout_s: float = SILENCE_S,
+        timeout_s: float = IDLE_TIMEOUT_S,
     ) -> Checked:
         """Write everything that the cluster has accepted to a file, while it works. Return what is in the file.
 
@@ -398,16 +398,16 @@ class Administration:
 
     # --- how nodes are asked ------------------------------------------------------------------------------------------
 
-    async def _ask(self, node: str, pick: Pick[Req, Res], request: Req, timeout_s: float | None) -> Res:
+    async def _ask(self, node: str, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float | None) -> Res:
         """Send a request to one node, without repeating it."""
-        limit_s = self._sender.limit_s(timeout_s)
-        return await self._router.ask(await self._address_of(node, limit_s), pick, request, limit_s)
+        limit_s = self._sender.resolve_timeout(timeout_s)
+        return await self._router.call_node(await self._address_of(node, limit_s), pick, request, limit_s)
 
     async def _address_of(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
         if self._router.nodes.address_of(node) is None:
-            await probe.learn_members(self._router, timeout_s)
+            await probe.discover_members(self._router, timeout_s)
         address = self._router.nodes.address_of(node)
         if address is None:
             raise errors.NodeNotFound(f"there is no node {node!r}", "raftctl node list")

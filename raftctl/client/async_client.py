@@ -21,21 +21,21 @@ from raftctl.base.identifiers import is_job
 from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
-from raftctl.client.blobs.files import FileTransfers, naming_task
+from raftctl.client.blobs.files import FileTransfers, task_error_context
 from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, CallDriver
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.requests import new_request_id, set_request_age
-from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftctl.client.reads import selectors
-from raftctl.client.reads.cluster_view import LEADER_S, RECENT_COUNT, ClusterView, view_cluster
+from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.task_output import read_output
 from raftctl.client.reads.watch import Watcher, WatchFilter
-from raftctl.client.routing.channels import Pick
+from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery import last
@@ -84,7 +84,7 @@ class AsyncClient(Caller, FileTransfers):
         self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
         calls = CallDriver(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
         maps = MapRegistry(calls, self._sender, self.tasks, self._note, max_in_flight)
-        Caller.__init__(self, maps, ProgramSurroundings(endpoints.state, endpoints.cluster))
+        Caller.__init__(self, maps, RuntimeEnv(endpoints.state, endpoints.cluster))
         FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
@@ -138,7 +138,7 @@ class AsyncClient(Caller, FileTransfers):
                 same `request_id`.
         """
         if others:  # as in `RaftExecutor.submit`, where a function and its arguments follow
-            raise wire.not_a_submission(submission, *others)
+            raise wire.submission_type_error(submission, *others)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
@@ -163,14 +163,14 @@ class AsyncClient(Caller, FileTransfers):
         try:
             if blobs:
                 await self._calls.shared_blobs.store(blobs)
-            answers = await self._calls.submit(messages, self._sender.limit_s(timeout_s))
+            answers = await self._calls.submit(messages, self._sender.resolve_timeout(timeout_s))
             if blobs and errors.BlobNotFound in map(type, answers):  # the environment may be lost
                 self._calls.shared_blobs.forget(blobs)
                 await self._calls.shared_blobs.store(blobs)
                 refused = {
                     at: one for at, one in enumerate(messages) if type(answers[at]) is errors.BlobNotFound
                 }
-                again = await self._calls.submit(refused.values(), self._sender.limit_s(timeout_s))
+                again = await self._calls.submit(refused.values(), self._sender.resolve_timeout(timeout_s))
                 for at, answer in zip(refused, again, strict=True):
                     answers[at] = answer
         except errors.Unavailable as failure:
@@ -180,7 +180,7 @@ class AsyncClient(Caller, FileTransfers):
         if self._uploads.unsubmitted:
             for submission, answer in zip(submissions, answers, strict=True):
                 if isinstance(answer, m.Accepted):
-                    self._uploads.submitted(submission.files.values())
+                    self._uploads.mark_submitted(submission.files.values())
         for answer in reversed(answers):
             if isinstance(answer, m.Accepted):
                 self._note(answer)
@@ -193,7 +193,7 @@ class AsyncClient(Caller, FileTransfers):
         """Submit tasks that depend on each other as one job: all of them or none. Raises the errors of `submit`."""
         if not graph.request_id:
             graph = replace(graph, request_id=new_request_id())
-        request = pb.SubmitGraphRequest(graph=wire.graph_to_wire(graph))
+        request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
         blobs, failed = self._surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
         for error in failed.values():
@@ -209,8 +209,10 @@ class AsyncClient(Caller, FileTransfers):
             timeout_s,
             lambda request: set_request_age(request.graph),
         )
-        accepted = wire.accepted_or_raise(answer.reply)
-        self._uploads.submitted(digest for task in graph.tasks for digest in task.submission.files.values())
+        accepted = wire.unwrap_reply(answer.reply)
+        self._uploads.mark_submitted(
+            digest for task in graph.tasks for digest in task.submission.files.values()
+        )
         return self._note(accepted)
 
     async def retry(
@@ -231,7 +233,7 @@ class AsyncClient(Caller, FileTransfers):
             Rejected: it has not ended, a dependency of it has failed, or `failed_only` finds no failed task.
             RaftdError: the errors of `submit`.
         """
-        ident = await selectors.find_one(self, ident, own=True)
+        ident = await selectors.resolve_one(self, ident, own=True)
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
         item.memory_mib = new_needs(mem, 0, {}).memory_mib
         if is_job(ident):
@@ -241,9 +243,9 @@ class AsyncClient(Caller, FileTransfers):
         answer = await self._sender.call(
             lambda s: s.scheduler.Retry,
             pb.RetryRequest(items=[item]),
-            before_try=lambda request: set_request_age(request.items[0]),
+            before_send=lambda request: set_request_age(request.items[0]),
         )
-        return self._note(wire.accepted_or_raise(answer.replies[0]))
+        return self._note(wire.unwrap_reply(answer.replies[0]))
 
     async def purge(
         self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
@@ -260,7 +262,7 @@ class AsyncClient(Caller, FileTransfers):
             task_ids[start : start + PURGE_BATCH_SIZE] for start in range(0, len(task_ids), PURGE_BATCH_SIZE)
         ]
         parts += [[ident] for ident in ids if is_job(ident)]
-        numbers = [wire.state_to_wire(state) for state in states]
+        numbers = [wire.encode_state(state) for state in states]
         done = [
             await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=numbers))
             for part in parts or [[]]
@@ -272,9 +274,9 @@ class AsyncClient(Caller, FileTransfers):
         count, age_ms, began_s = 0, request.older_than_ms, time.monotonic()
         while True:
             answer = await self._sender.call_once(
-                lambda s: s.scheduler.Purge, request, look="raftctl task list"
+                lambda s: s.scheduler.Purge, request, hint="raftctl task list"
             )
-            purged = wire.purged(answer)
+            purged = wire.decode_purged(answer)
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
                 return m.Purged(count, ())  # the job was deleted with its last task
             count += purged.count
@@ -298,7 +300,7 @@ class AsyncClient(Caller, FileTransfers):
 
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
             answer = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
-            return map(wire.affected, answer.replies)
+            return map(wire.decode_affected, answer.replies)
 
         words = [one if isinstance(one, str) else one.task_id for one in work]
         unsent = {
@@ -339,14 +341,14 @@ class AsyncClient(Caller, FileTransfers):
         return await self._change(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
 
     async def _change(
-        self, pick: Pick[ChangeRequest, Any], request: ChangeRequest, words: Iterable[str]
+        self, pick: UnaryRpc[ChangeRequest, Any], request: ChangeRequest, words: Iterable[str]
     ) -> list[m.Affected]:
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
             request.ids[:] = ids
-            answer = await self._sender.call_once(pick, request, look="raftctl task list")
-            return map(wire.affected, answer.replies)
+            answer = await self._sender.call_once(pick, request, hint="raftctl task list")
+            return map(wire.decode_affected, answer.replies)
 
-        return await selectors.change(self, words, send)
+        return await selectors.apply_to(self, words, send)
 
     async def signal(self, task_id: str, name: str) -> None:
         """Send a signal to the program of a running `shell` task, and to the processes that it has started.
@@ -362,7 +364,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         request = pb.SignalRequest(task_id=task_id, signal=name)
         await self._sender.call_once(
-            lambda s: s.scheduler.Signal, request, look=f"raftctl task info {task_id}"
+            lambda s: s.scheduler.Signal, request, hint=f"raftctl task info {task_id}"
         )
 
     async def keep_alive(self, client: str) -> float:
@@ -395,14 +397,16 @@ class AsyncClient(Caller, FileTransfers):
     async def _task_at(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         answer = await self._sender.call(lambda s: s.scheduler.Get, request)
-        return wire.task(answer.task, wire.READ_INFO.from_message(answer.read)), answer.read.applied_index
+        return wire.decode_task(
+            answer.task, wire.READ_INFO.from_message(answer.read)
+        ), answer.read.applied_index
 
     async def _tasks_at(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
         if job_id:
             request = pb.ListRequest(job_id=job_id, as_submitted=True)
             pages = [page async for page in self._pages(lambda s: s.scheduler.List, request, None)]
-            tasks = [task for page in pages for task in wire.tasks(page)]
+            tasks = [task for page in pages for task in wire.decode_tasks(page)]
             return tasks, min(page.read.applied_index for page in pages)
         limit = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
@@ -438,12 +442,15 @@ class AsyncClient(Caller, FileTransfers):
         """
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
         answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return tuple(f"t{number}" for number in answer.task_ids) or wire.job(answer.job, answer.read).task_ids
+        return (
+            tuple(f"t{number}" for number in answer.task_ids)
+            or wire.decode_job(answer.job, answer.read).task_ids
+        )
 
     async def _job_at(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
         answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return wire.job(answer.job, answer.read), answer.read.applied_index
+        return wire.decode_job(answer.job, answer.read), answer.read.applied_index
 
     async def jobs(
         self,
@@ -469,7 +476,7 @@ class AsyncClient(Caller, FileTransfers):
         async with aclosing(self._pages(lambda s: s.scheduler.ListJobs, request, limit)) as pages:
             async for page in pages:
                 for message in page.jobs:
-                    yield wire.job(message, page.read)
+                    yield wire.decode_job(message, page.read)
 
     async def explain(self, task_id: str, *, stale: bool = False) -> m.Explanation:
         """Return why a task has not started or where it runs: what it waits for, and which nodes could run it.
@@ -540,7 +547,7 @@ class AsyncClient(Caller, FileTransfers):
         request = pb.ListRequest(
             without_runs=without_runs,
             task_ids=task_ids,
-            states=[wire.state_to_wire(state) for state in states],
+            states=[wire.encode_state(state) for state in states],
             job_id=job_id,
             name=name,
             name_pattern=name_pattern,
@@ -552,12 +559,12 @@ class AsyncClient(Caller, FileTransfers):
         )
         async with aclosing(self._pages(lambda s: s.scheduler.List, request, limit, source)) as pages:
             async for page in pages:
-                for task in wire.tasks(page):
+                for task in wire.decode_tasks(page):
                     yield task
 
     async def _pages(
         self,
-        pick: Pick[ListRequest, Page],
+        pick: UnaryRpc[ListRequest, Page],
         request: ListRequest,
         left: int | None,
         source: FollowerReads | None = None,
@@ -565,7 +572,7 @@ class AsyncClient(Caller, FileTransfers):
         """Yield the pages of a list, with at most `left` tasks or jobs in all. None means no limit."""
         while left is None or left > 0:
             request.page_size = PAGE_SIZE if left is None else min(left, PAGE_SIZE)
-            page = await (self._sender.call(pick, request) if source is None else source.ask(pick, request))
+            page = await (self._sender.call(pick, request) if source is None else source.call(pick, request))
             yield page
             if not page.next_page_token:
                 return
@@ -581,7 +588,7 @@ class AsyncClient(Caller, FileTransfers):
             recent_count: the maximum number of ended tasks in the answer. It contains the latest ones.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
-        return wire.status(await self._sender.call(lambda s: s.scheduler.Status, request))
+        return wire.decode_status(await self._sender.call(lambda s: s.scheduler.Status, request))
 
     async def cluster_view(
         self,
@@ -589,7 +596,7 @@ class AsyncClient(Caller, FileTransfers):
         timeout_s: float | None = None,
         recent_count: int = RECENT_COUNT,
         stale: bool = False,
-        leader_timeout_s: float = LEADER_S,
+        leader_timeout_s: float = LEADER_TIMEOUT_S,
     ) -> ClusterView:
         """Ask every node, and return the state of the cluster as far as nodes answer.
 
@@ -601,7 +608,7 @@ class AsyncClient(Caller, FileTransfers):
             stale: do not ask the leader.
             leader_timeout_s: how long to wait for an election if there is no leader, in seconds.
         """
-        limit_s = self._sender.limit_s(timeout_s)
+        limit_s = self._sender.resolve_timeout(timeout_s)
         return await view_cluster(
             self._router, limit_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
         )
@@ -614,7 +621,7 @@ class AsyncClient(Caller, FileTransfers):
         A follower sends them, so that the leader has no work. The latest changes may be missing: ``watch`` continues
         the list from its ``next_index`` on.
         """
-        return await read_history(self._router, self._sender.limit_s(timeout_s))
+        return await read_history(self._router, self._sender.resolve_timeout(timeout_s))
 
     def from_follower(self) -> FollowerReads:
         """Return an object that reads the state and the changes from a follower, so that the leader has no work."""
@@ -677,7 +684,7 @@ class AsyncClient(Caller, FileTransfers):
                     raise errors.InvalidRequest(
                         "with job_id, wait takes only ids of tasks", "leave out job_id"
                     )
-                awaited = selectors.Awaited(self, await selectors.find(self, words, runs=True))
+                awaited = selectors.WaitSet(self, await selectors.resolve(self, words, runs=True))
                 found: dict[str, list[m.Task]] = {}
                 while ids := await awaited.next():
                     found |= {
@@ -744,13 +751,13 @@ class AsyncClient(Caller, FileTransfers):
             BlobNotFound, BlobDamaged: the result was stored as a blob, and no node has it any more.
             NotInBackup: the cluster was made from a backup without this result.
         """
-        if isinstance(task, str) and is_job(task := await selectors.find_one(self, task, runs=True)):
+        if isinstance(task, str) and is_job(task := await selectors.resolve_one(self, task, runs=True)):
             raise errors.InvalidRequest(
                 f"{task} is a job, and each of its tasks has its own result",
                 f"[client.result(task) for task in client.wait({task!r})]",
             )
         found = await self.task(task) if isinstance(task, str) else task
-        wire.refuse_hidden(found)
+        wire.reject_hidden(found)
         if not found.state.terminal:
             [found] = await self.wait([found.task_id], timeout_s=timeout_s)
         if found.state is not m.TaskState.SUCCEEDED:
@@ -762,7 +769,7 @@ class AsyncClient(Caller, FileTransfers):
             return b""
         if found.result.blob is not None:
             blob = found.result.blob
-            with naming_task(found.task_id):
+            with task_error_context(found.task_id):
                 return await self.blob_get(blob.digest, size_bytes=blob.size_bytes)
         return found.result.inline or b""
 

@@ -26,7 +26,7 @@ from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
 from raftctl.client.models import Backoff, Dependency
-from raftctl.client.pickling import name_of
+from raftctl.client.pickling import function_name
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
@@ -213,7 +213,7 @@ class RaftExecutor(concurrent.futures.Executor):
             return self._map(fn, iterables, timeout, further, progress=progress, may_share=chunksize is None)
         rows = zip(*iterables, strict=False)
         chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
-        each = EachRow(fn, name_of(fn))
+        each = EachRow(fn, function_name(fn))
         return _flattened(self._map(each, [chunks], timeout, further, progress=progress, may_share=False))
 
     def _map(

@@ -105,7 +105,7 @@ class FutureValue:
     number: int
 
 
-def name_of(fn: Callable[..., Any]) -> str:
+def function_name(fn: Callable[..., Any]) -> str:
     """Return the name of the called function, which ``raftctl`` shows as the task's name."""
     while isinstance(fn, partial):
         fn = fn.func
@@ -167,7 +167,7 @@ class _Function(NamedTuple):
     memo: Any = None
 
 
-class _Memory:
+class _FunctionCache:
     """Stores the function that was pickled last."""
 
     last: _Function | None = None
@@ -238,7 +238,7 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
 
 def _pickled(fn: FunctionType) -> _Function:
     """Return the pickled function. If the last call had an equal function, return the pickle of that function."""
-    last, module_count = _Memory.last, len(sys.modules)
+    last, module_count = _FunctionCache.last, len(sys.modules)
     if (
         last is not None
         and last.code is fn.__code__
@@ -262,7 +262,7 @@ def _pickled(fn: FunctionType) -> _Function:
         pickler.dump(fn)
         whole = buffer.getvalue()
         function = function._replace(contents=contents, data=whole[:2] + _body(whole)[:-1], memo=pickler.memo)
-    _Memory.last = function
+    _FunctionCache.last = function
     return function
 
 

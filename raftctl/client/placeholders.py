@@ -19,12 +19,12 @@ __all__ = [
     "MAX_KIND_CHARS",
     "MODIFIERS",
     "fill",
+    "find_placeholders",
     "format_values",
     "from_utf8",
     "placeholder_regex",
     "placeholders",
-    "refuse_escape",
-    "used_in",
+    "reject_path_traversal",
     "validate_braces",
     "validate_separators",
 ]
@@ -76,7 +76,7 @@ _EXPANSION = rf"(-?\d+|\w)\.\.(-?\w+|\$.+)(\.\.-?\d+)?|(?=.*,),?{_ITEM}(, ?{_ITE
 _LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: literal_braces)"
 
 
-def used_in(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
+def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
     """Return those of the `placeholders` for these names that are in one of the texts."""
     known = placeholders(names)
     return {one: known[one] for text in texts for one in placeholder_regex(tuple(known)).findall(text)}
@@ -153,7 +153,7 @@ def validate_separators(args: Sequence[str]) -> None:
             )
 
 
-def refuse_escape(option: str, path: str, array: ArraySpec | None) -> None:
+def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> None:
     """Raise InvalidRequest if a value would lead out of the directory with which a path such as ``logs/{}`` begins.
 
     If the path begins with a placeholder, the user wants the values to choose the directory.
@@ -163,7 +163,7 @@ def refuse_escape(option: str, path: str, array: ArraySpec | None) -> None:
     columns = {one.name: one.values for one in array.parameters}
     choices = {
         one: [MODIFIERS[part](value) for value in columns[name]]
-        for one, (name, part) in used_in([path], array.names).items()
+        for one, (name, part) in find_placeholders([path], array.names).items()
         if name in columns
     }
     wrong = [text for texts in choices.values() for text in texts if ".." in text.split("/")]

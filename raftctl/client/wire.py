@@ -15,7 +15,7 @@ from raftctl.base.arguments import coerce_argument
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import refuse_escape, validate_braces, validate_separators
+from raftctl.client.placeholders import reject_path_traversal, validate_braces, validate_separators
 from raftctl.client.reads.selectors import validate_name
 from raftd.base import cron
 from raftd.pb import admin_pb2
@@ -62,7 +62,7 @@ _UNFIT = (AttributeError, KeyError, TypeError, ValueError)  # raised when a valu
 _BLOB = r"blob:([0-9a-f]{64})"
 
 
-def submission_to_wire(submission: m.Submission) -> pb.Submission:
+def encode_submission(submission: m.Submission) -> pb.Submission:
     """Convert a submission to a message, without the environment of its task (see `surroundings`).
 
     Arguments of the form ``blob:DIGEST`` are added to its files, so that the cluster keeps these blobs.
@@ -72,7 +72,7 @@ def submission_to_wire(submission: m.Submission) -> pb.Submission:
         TypeError: it is not a submission.
     """
     if not isinstance(submission, m.Submission):
-        raise not_a_submission(submission)
+        raise submission_type_error(submission)
     try:
         message = _to_message(submission)
     except _UNFIT as error:
@@ -97,8 +97,8 @@ def validate_submission(submission: m.Submission) -> None:
             paths = (*submission.outputs, *submission.inputs, submission.stdout, submission.stderr)
             validate_braces((*submission.args, *paths, name), array.names)
     if array is not None:
-        refuse_escape("stdout", submission.stdout, array)
-        refuse_escape("stderr", submission.stderr, array)
+        reject_path_traversal("stdout", submission.stdout, array)
+        reject_path_traversal("stderr", submission.stderr, array)
 
 
 def _to_message(submission: m.Submission) -> pb.Submission:
@@ -120,7 +120,7 @@ def _add_needs(submission: m.Submission, message: pb.Submission) -> None:
         message.needs.CopyFrom(_NEEDS.to_message(needs))
 
 
-def not_a_submission(given: object, *others: object) -> TypeError:
+def submission_type_error(given: object, *others: object) -> TypeError:
     """Return the error for a call of ``submit`` with something else, which says what to call instead.
 
     Args:
@@ -158,7 +158,7 @@ def _unfit(submission: m.Submission, error: Exception) -> InvalidRequest:
     return InvalidRequest(f"this submission cannot be sent: {error}")
 
 
-def graph_to_wire(graph: m.Graph) -> pb.Graph:
+def encode_graph(graph: m.Graph) -> pb.Graph:
     """Convert a graph to a message. The graph must have a request id.
 
     Raises:
@@ -173,19 +173,19 @@ def graph_to_wire(graph: m.Graph) -> pb.Graph:
         return message
     except _UNFIT:
         for task in graph.tasks:
-            submission_to_wire(task.submission)
+            encode_submission(task.submission)
         raise
 
 
-def state_to_wire(state: m.TaskState | str) -> pb.TaskState.ValueType:
+def encode_state(state: m.TaskState | str) -> pb.TaskState.ValueType:
     """Return the number that messages use for a state."""
     return pb.TaskState.Value(f"TASK_STATE_{coerce_argument('tasks', 'states', state, m.TaskState).name}")
 
 
-def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:
+def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
     """Convert the reply to one submission to an `Accepted` or an error."""
     if reply.WhichOneof("reply") == "refusal":
-        return refusal(reply.refusal)
+        return decode_refusal(reply.refusal)
     found = reply.accepted
     task_ids: tuple[str, ...] = ()
     if count := found.task_count:
@@ -198,9 +198,9 @@ def accepted(reply: pb.SubmitReply) -> m.Accepted | Exception:
     )
 
 
-def accepted_or_raise(reply: pb.SubmitReply) -> m.Accepted:
+def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
     """Return the ids that a submission got. If it was refused, raise the error."""
-    answer = accepted(reply)
+    answer = decode_reply(reply)
     if isinstance(answer, Exception):
         raise answer
     return answer
@@ -212,28 +212,30 @@ def canonical_id(ident: str, letter: str) -> str:
     return f"{letter}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
 
 
-def refusal(message: pb.Refusal) -> RaftdError:
+def decode_refusal(message: pb.Refusal) -> RaftdError:
     """Convert the refusal of one item of a batch to an error."""
     return from_code(message.code, message.message, getattr(message, "try"))
 
 
-def affected(reply: pb.Affected) -> m.Affected:
+def decode_affected(reply: pb.Affected) -> m.Affected:
     """Return what a request such as `Cancel` did to one task or job."""
-    error = refusal(reply.refusal) if reply.HasField("refusal") else None
+    error = decode_refusal(reply.refusal) if reply.HasField("refusal") else None
     return _AFFECTED.from_message(reply, error=error)
 
 
-def purged(message: pb.PurgeResponse) -> m.Purged:
+def decode_purged(message: pb.PurgeResponse) -> m.Purged:
     """Return how many records a purge deleted, and why it did not delete others."""
-    return m.Purged(message.purged_count, tuple((one.id, refusal(one.refusal)) for one in message.refused))
+    return m.Purged(
+        message.purged_count, tuple((one.id, decode_refusal(one.refusal)) for one in message.refused)
+    )
 
 
-def task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
+def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     """Return a task with its attempts; `read` says how fresh the answer is."""
     return _TASK.from_message(message, read=read)
 
 
-def refuse_hidden(*found: m.Task) -> None:
+def reject_hidden(*found: m.Task) -> None:
     """Raise `Refused` for tasks of other owners. Their results and files would look empty."""
     for one in found:
         if one.hidden:
@@ -243,7 +245,7 @@ def refuse_hidden(*found: m.Task) -> None:
             )
 
 
-def refuse_schedule(found: m.Task) -> None:
+def reject_schedule(found: m.Task) -> None:
     """Raise `InvalidRequest` for a schedule, because a wait for its end or its result would go on for ever."""
     if found.schedule is not None and not found.state.terminal:
         run = found.schedule.last_run
@@ -253,18 +255,18 @@ def refuse_schedule(found: m.Task) -> None:
         )
 
 
-def tasks(page: pb.ListResponse) -> list[m.Task]:
+def decode_tasks(page: pb.ListResponse) -> list[m.Task]:
     """Return the tasks of one page of a list."""
     read = READ_INFO.from_message(page.read)
-    return [task(message, read) for message in page.tasks]
+    return [decode_task(message, read) for message in page.tasks]
 
 
-def job(message: pb.Job, read: pb.ReadInfo) -> m.Job:
+def decode_job(message: pb.Job, read: pb.ReadInfo) -> m.Job:
     """Return a job; `read` says how fresh the answer is."""
     return _JOB.from_message(message, read=READ_INFO.from_message(read))
 
 
-def status(message: pb.StatusResponse) -> m.Status:
+def decode_status(message: pb.StatusResponse) -> m.Status:
     """Return the state of the cluster."""
     read = READ_INFO.from_message(message.read)
     return _STATUS.from_message(
@@ -274,23 +276,23 @@ def status(message: pb.StatusResponse) -> m.Status:
             _EXECUTING.from_message(row, progress=row.progress if row.progress >= 0 else None)
             for row in message.executing
         ),
-        next_pending=tuple(task(one, read) for one in message.next_pending),
-        recent=tuple(task(one, read) for one in message.recent),
-        failures=tuple(task(one, read) for one in message.failures),
+        next_pending=tuple(decode_task(one, read) for one in message.next_pending),
+        recent=tuple(decode_task(one, read) for one in message.recent),
+        failures=tuple(decode_task(one, read) for one in message.failures),
     )
 
 
-def watch_batch(message: pb.WatchResponse) -> m.WatchBatch:
+def decode_watch_batch(message: pb.WatchResponse) -> m.WatchBatch:
     """Return the changes of one message, in log order."""
     return _WATCH_BATCH.from_message(message)
 
 
-def membership(message: admin_pb2.MembersResponse, answered_by: str, *, leads: bool) -> n.Membership:
+def decode_membership(message: admin_pb2.MembersResponse, answered_by: str, *, leads: bool) -> n.Membership:
     """Return the members, and which node answered."""
     return _MEMBERSHIP.from_message(message, answered_by=answered_by, leads=leads)
 
 
-def raft_event(
+def decode_raft_event(
     message: admin_pb2.RaftEvent, response: admin_pb2.WatchRaftResponse, shift_ms: float
 ) -> n.RaftEvent:
     """Return a Raft event of the node that has sent the response.

@@ -12,7 +12,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
-from raftctl.client.routing.probe import leading
+from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import local_start_hint
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
@@ -37,7 +37,7 @@ async def resolve_node(client: AsyncClient, word: str, timeout_s: float = PROBE_
     """
     if word != LEADER:
         return word
-    leader = leading((await client.admin.node_infos(timeout_s=timeout_s)).values())
+    leader = find_leader((await client.admin.node_infos(timeout_s=timeout_s)).values())
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
@@ -144,7 +144,7 @@ async def add_member(
         wait.progress(f"adding {name}")
         try:
             index = await client.admin.add_member(
-                name, store_id, address, learner=learner, replaces=old, timeout_s=wait.left_s
+                name, store_id, address, learner=learner, replaces=old, timeout_s=wait.remaining_s
             )
         except errors.OutcomeUnknown:
             raise
@@ -162,7 +162,7 @@ async def add_member(
         if (info := infos.get(name)) is None:
             return f"{name} does not answer"
         if not learner and (reason := explain_non_voter(members, name)):
-            leader, new = leading(infos.values()), members.member(name)
+            leader, new = find_leader(infos.values()), members.member(name)
             if new and new.replaces and leader and info.last_applied >= (goal := goal or leader.last_applied):
                 return await _prepare_replacement(client, wait, new.replaces, name, force=force) or reason
             return describe_catch_up(leader, name) or reason
@@ -181,7 +181,7 @@ async def _prepare_replacement(client: AsyncClient, wait: Poller, old: str, new:
     try:
         if not force:
             return (await _check_departure(client, wait, old, new))[0]
-        await client.admin.promote_member(new, force=True, timeout_s=wait.left_s)
+        await client.admin.promote_member(new, force=True, timeout_s=wait.remaining_s)
     except errors.InvalidChange as error:
         if (known := (await client.admin.members()).member(new)) is None or not known.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
@@ -231,7 +231,7 @@ async def promote_member(client: AsyncClient, wait: Poller, name: str) -> Member
     known = (await client.admin.members()).member(name)
     if known is None or not known.voter:
         wait.progress(f"waiting until {name} has caught up")
-        await client.admin.promote_member(name, timeout_s=wait.left_s)
+        await client.admin.promote_member(name, timeout_s=wait.remaining_s)
     return await _until_members(client, wait, lacks)
 
 
@@ -279,7 +279,7 @@ async def remove_member(
             await decommission(client, wait, name)
         wait.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
-            await client.admin.remove_member(name, force=force, timeout_s=wait.left_s)
+            await client.admin.remove_member(name, force=force, timeout_s=wait.remaining_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _until_removed(client, wait, name, force=force)
@@ -387,7 +387,7 @@ async def wait_for_name_release(client: AsyncClient, wait: Poller, name: str) ->
         is_listed = any(node.name == name for node in nodes)
         return f"{name} is removed, but its tasks may still run until their leases end" if is_listed else ""
 
-    await wait.until(lacks, pause_s=0.25)
+    await wait.until(lacks, interval_s=0.25)
 
 
 async def remove_worker(client: AsyncClient, wait: Poller, name: str, *, is_dead: bool) -> None:

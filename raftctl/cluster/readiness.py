@@ -65,7 +65,7 @@ async def wait_for_repairs(look: Callable[[], Awaitable[ClusterView]]) -> Cluste
 
     if view.status.blobs_with_too_few_copies and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs
-            await Poller(REPAIR_TIMEOUT_S).until(lacks, pause_s=REPAIR_TIMEOUT_S / 20)
+            await Poller(REPAIR_TIMEOUT_S).until(lacks, interval_s=REPAIR_TIMEOUT_S / 20)
     return view
 
 

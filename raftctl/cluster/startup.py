@@ -12,7 +12,7 @@ from enum import Enum
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
-from raftctl.client.routing.probe import leading
+from raftctl.client.routing.probe import find_leader
 from raftctl.cluster import join_files, start_errors
 from raftctl.cluster.machines import Backend, LaunchStatus
 from raftctl.cluster.readiness import (
@@ -101,7 +101,7 @@ class Startup:
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
         self._note_failures(unusable)
-        async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.left_s) as client:
+        async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.remaining_s) as client:
             if workers and not directory.invitation_file.exists():
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
@@ -143,7 +143,7 @@ class Startup:
     ) -> dict[str, str]:
         """Return the nodes that are not ready, and what they lack. With `excuses`, leave out those that are cut off."""
         infos = await probe_nodes(client, nodes)
-        if (leader := leading(infos.values())) is not None:
+        if (leader := find_leader(infos.values())) is not None:
             self._outcome.leader = leader.name
             # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
             self._index = min(self._index or leader.commit_index, leader.commit_index)

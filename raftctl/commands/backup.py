@@ -13,7 +13,7 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.backups import SILENCE_S
+from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
 from raftctl.errors import UsageError
 from raftctl.views.data import dump_fields
 from raftd.backup.archive import Checked
@@ -69,7 +69,7 @@ async def backup(
             allow_missing=allow_missing,
             without_results=without_results,
             force=force,
-            timeout_s=options.timeout_s(SILENCE_S),
+            timeout_s=options.timeout_s(IDLE_TIMEOUT_S),
         )
     value = {
         "file": str(file),

@@ -39,7 +39,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import format_rough_duration
 from raftctl.client.models import NodeRow
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
+from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
@@ -355,7 +355,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
             yield Finding(
                 WARNING, f"{name} is {node.eligibility}: no new tasks", f"raftctl node uncordon {name}"
             )
-    for name in with_lost_entries(view.infos.values()):
+    for name in find_truncated_nodes(view.infos.values()):
         yield Finding(
             ERROR,
             f"{name} has lost log entries that it had acknowledged",

@@ -35,7 +35,7 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, silent = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
+    infos, silent = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     value, wide = views.data.dump_raft(infos, silent, client.cluster), options.format is OutputFormat.WIDE
     output.emit(
         options,
@@ -67,7 +67,7 @@ async def timeline(
     """
     if follow:
         output.require_streamable(options)
-    updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
+    updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     async with aclosing(updates):
         first = await anext(updates)
         shown = first.events[-lines:]
@@ -106,7 +106,7 @@ async def log(
       raftctl raft log
       raftctl raft log n3 -n 50
     """
-    timeout_s = options.timeout_s(timeouts.NODE_ANSWERS_S)
+    timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
         infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
         names = sorted(infos)
@@ -203,7 +203,7 @@ async def _check_answers(options: GlobalOptions, client: AsyncClient, target: st
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
     """
-    infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.NODE_ANSWERS_S))
+    infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
         endpoints = find_endpoints(options.cluster, options.address)
         state = endpoints.absent().get(target)

@@ -32,7 +32,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.client.routing.probe import leading
+from raftctl.client.routing.probe import find_leader
 from raftctl.views.failure_groups import FailureGroup
 from raftctl.views.occupancy import classify_nodes
 
@@ -274,7 +274,7 @@ def _named(found: PeerProgress | Member) -> Data:
 
 def dump_raft(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str) -> Data:
     """Return the state of Raft on every node, and the names of those that did not answer."""
-    leader = leading(infos.values())
+    leader = find_leader(infos.values())
     return {
         "cluster": cluster,
         "leader": leader.name if leader is not None else None,

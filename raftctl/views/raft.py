@@ -10,8 +10,8 @@ from rich.text import Text
 
 from raftctl.base.text import format_size, natural_key, pluralize
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, SnapshotTaken
-from raftctl.client.reads.cluster_view import with_lost_entries
-from raftctl.client.routing.probe import leading
+from raftctl.client.reads.cluster_view import find_truncated_nodes
+from raftctl.client.routing.probe import find_leader
 from raftctl.views import style
 
 _NODES = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")
@@ -23,7 +23,7 @@ def render_status(
     infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str, *, wide: bool = False
 ) -> Group:
     """Return a table of all nodes, and a table with what the leader knows about the log of each follower."""
-    leader = leading(infos.values())
+    leader = find_leader(infos.values())
     head = _head(cluster, leader.name if leader is not None else None)
     head.append("  term ", style="dim").append(str(max((info.term for info in infos.values()), default=0)))
     if leader is not None and leader.transfer_target is not None:
@@ -38,7 +38,7 @@ def render_status(
     full = sorted((name for name, info in infos.items() if info.disk_full), key=natural_key)
     if full:
         parts += [Text(), Text(f"disk full: {', '.join(full)}; {_without_room(infos, leader)}", style="red")]
-    if lost := style.render_log_loss(with_lost_entries(infos.values())):
+    if lost := style.render_log_loss(find_truncated_nodes(infos.values())):
         parts += [Text(), *lost]
     if leader is not None and leader.peers:
         parts += [Text(), _replication(leader)]

@@ -25,7 +25,7 @@ from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
 from raftctl.client.models import Change, ExecutingRow, Explanation, JobRow, Needs, NodeRow, Status, Task
 from raftctl.client.process.user import current_user
-from raftctl.client.reads.cluster_view import ClusterView, with_lost_entries
+from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster.partitions import format_cuts
 from raftctl.views import resources, style
 from raftctl.views.failure_groups import shorten_reason
@@ -425,7 +425,7 @@ def render_warnings(view: ClusterView) -> list[Text]:
     serious += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
     others = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [
-        *style.render_log_loss(with_lost_entries(view.infos.values())),
+        *style.render_log_loss(find_truncated_nodes(view.infos.values())),
         *(Text(text, "bold red") for text in serious),
         *(Text(text, "bold yellow") for text in others if text),
     ]

@@ -52,8 +52,8 @@ def _session(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give nodes more time to answer: on a busy machine a slow node must not count as down."""
-    monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 5.0)
-    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 10.0)
+    monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 5.0)
+    monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
     monkeypatch.setattr(kinds, "PROBE_TIMEOUT_S", 10.0)
 
@@ -61,16 +61,16 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _hanging(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """Use the client's own timeouts instead of the longer ones of `_patient`, for tests of nodes that hang."""
-    monkeypatch.setattr(timeouts, "FIRST_PROBE_S", 0.25)
-    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 1.0)
+    monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 0.25)
+    monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 1.0)
 
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     """Use shorter timeouts for nodes that hang and for silent watches."""
-    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 0.2)
-    monkeypatch.setattr(timeouts, "SILENCE_S", 0.2)
-    monkeypatch.setattr(timeouts, "ASK_OTHER_S", 0.05)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
+    monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.2)
+    monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.05)
 
 
 def client_of(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:

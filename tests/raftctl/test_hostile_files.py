@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from raftctl import Client
 from raftctl.client.errors import BlobDamaged, InvalidRequest, PathRefused
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.placeholders import fill, refuse_escape
+from raftctl.client.placeholders import fill, reject_path_traversal
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
 from tests.raftctl.commands.test_task_lifecycle import Later
@@ -230,7 +230,7 @@ def test_no_accepted_values_add_up_to_a_parent_directory(
 ) -> None:
     path, array = "logs/" + "".join(words), ArrayRange.each({"a": a, "b": b})
     try:
-        refuse_escape("stdout", path, array)
+        reject_path_traversal("stdout", path, array)
     except InvalidRequest:
         return
     for index in array.indexes:

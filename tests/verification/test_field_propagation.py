@@ -279,7 +279,7 @@ def test_every_field_of_a_submission_except_its_surroundings_is_in_the_command()
 
 
 def submitted(submission: models.Submission) -> commands.Submit:
-    return decode_submission(wire.submission_to_wire(submission), created_ms=0)
+    return decode_submission(wire.encode_submission(submission), created_ms=0)
 
 
 def state_with(record: Any) -> State:
@@ -350,7 +350,7 @@ def through_api(record: Any) -> Any:
 
 def through_sdk(record: Any) -> Any:
     message = through_api(record)
-    return wire.job(message, pb.ReadInfo()) if isinstance(record, Job) else wire.task(message)
+    return wire.decode_job(message, pb.ReadInfo()) if isinstance(record, Job) else wire.decode_task(message)
 
 
 def through_json(record: Any) -> str:

@@ -18,7 +18,7 @@ from raftd.pb import admin_pb2 as admin
 if TYPE_CHECKING:
     from raftd.backup.archive import Checked
 
-SILENCE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 """How long a node may send nothing. It sends an empty piece every few seconds while it prepares the next one."""
 
 
@@ -42,10 +42,10 @@ async def write_backup(
     # Not at the top: it is slow to import, and every client imports this module.
     from raftd.backup.archive import check_replaceable, create_backup, finish_backup
 
-    infos = (await probe.ask_all(router, timeouts.NODE_ANSWERS_S)).infos
+    infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
     members = [info for info in infos.values() if info.role != "worker"]
     if not members:
-        raise diagnosis.no_node_answers(router)
+        raise diagnosis.unreachable_error(router)
     if not force:
         check_replaceable(
             path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
@@ -81,4 +81,4 @@ async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest,
                     file.write(piece.data)
             return
         except errors.Unavailable as error:
-            await tries.failed(error)
+            await tries.on_failure(error)

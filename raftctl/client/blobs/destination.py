@@ -1,7 +1,7 @@
 """Decides which paths the files of a task may get on this machine.
 
 Any submitter can choose the values of a task, and its node chooses the names of its files. So only the user of this
-machine chooses the directory, and `Destination.path_of` checks all that the cluster adds to it.
+machine chooses the directory, and `Destination.resolve_path` checks all that the cluster adds to it.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class Destination:
         outputs: the user's patterns, if only the files that match them are wanted.
 
     Attributes:
-        directory: where the files go, if `path_of` allows it.
-        left_out: the names that `path_of` has got, and that match none of `outputs`.
+        directory: where the files go, if `resolve_path` allows it.
+        skipped: the names that `resolve_path` has got, and that match none of `outputs`.
         missing: the patterns that no name has matched.
-        keeps_edits: whether local files that differ from those of the task stay as they are.
+        preserve_edits: whether local files that differ from those of the task stay as they are.
         kept: these files.
     """
 
@@ -46,9 +46,9 @@ class Destination:
         self._task_id = task_id
         self._root, self._below, self._values, self._outputs = root, below, values, outputs
         self.directory = root / below
-        self.left_out: set[str] = set()
+        self.skipped: set[str] = set()
         self.missing = list(outputs or ())
-        self.keeps_edits = False
+        self.preserve_edits = False
         self.kept: list[Path] = []
 
     @classmethod
@@ -73,7 +73,7 @@ class Destination:
             root = root.replace("{}", f"t{parse_id(task_id)}")  # only the number comes from the cluster
         return cls(task_id, Path(root), outputs=outputs)
 
-    def path_of(self, name: str) -> Path | None:
+    def resolve_path(self, name: str) -> Path | None:
         """Return the path for a file or directory of the task; None if the user has not asked for it.
 
         Args:
@@ -95,7 +95,7 @@ class Destination:
                 f"{self._task_id} has returned {name[:200]!r}, which is not a name in a directory"
             )
         if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
-            self.left_out.add(name)
+            self.skipped.add(name)
             return None
         relative = Path(self._below, name)
         for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:

@@ -48,10 +48,10 @@ __all__ = [
     "FileTransfers",
     "check_pattern",
     "files_for",
+    "glob_paths",
     "input_files",
-    "input_names",
     "list_special_files",
-    "matching_paths",
+    "resolve_inputs",
 ]
 
 _LEFT_OUT = {".git", ".venv", "__pycache__"}
@@ -81,7 +81,7 @@ class FileTransfers(BlobStore):
             OSError: a file does not exist or cannot be read.
         """
         array = ArrayRange.of(array) if isinstance(array, range) else array
-        files = await asyncio.to_thread(input_names, paths, array)
+        files = await asyncio.to_thread(resolve_inputs, paths, array)
         return {name: (await self._upload(without_index(name), path)).digest for name, path in files.items()}
 
     async def upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
@@ -145,23 +145,23 @@ class FileTransfers(BlobStore):
             NotInBackup: the cluster was made from a backup without the files.
             OSError: a file cannot be written.
         """
-        wire.refuse_hidden(task)
+        wire.reject_hidden(task)
         destination = (
             directory if isinstance(directory, Destination) else Destination(task.task_id, Path(directory))
         )
 
         def prepare(name: str) -> Path | None:
-            if (path := destination.path_of(name)) and not name.endswith("/"):
+            if (path := destination.resolve_path(name)) and not name.endswith("/"):
                 if check is not None:
                     check(name)
                 self._clean(path.parent)
             return path
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-        keeps = destination.keep_if_edited if destination.keeps_edits else None
+        keeps = destination.keep_if_edited if destination.preserve_edits else None
         # Archives come first, so that none replaces a file whose digest is in the record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
-            with naming_task(task.task_id):
+            with task_error_context(task.task_id):
                 await self._download(task, name, targets[name], prepare, keeps)
         return list(targets.values())
 
@@ -191,7 +191,7 @@ class FileTransfers(BlobStore):
 
 
 @contextmanager
-def naming_task(task_id: str) -> Iterator[None]:
+def task_error_context(task_id: str) -> Iterator[None]:
     """Name the task in the error if the cluster was made from a backup without its results."""
     try:
         yield
@@ -225,7 +225,9 @@ def project_files(directory: Path) -> dict[str, Path]:
     return {name: directory / name for name in names if (directory / name).is_file()}
 
 
-def input_names(paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None = None) -> dict[str, Path]:
+def resolve_inputs(
+    paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None = None
+) -> dict[str, Path]:
     """Return the input files by the names under which the task finds them. The names of directories end with ``/``.
 
     For a task array, a path can contain ``{}``, which stands for the index of a task. Only this task gets the file, and
@@ -265,7 +267,7 @@ def _each_path(
             yield from ((index, fill(path, index, array.values_at(index))) for index in array.indexes)
 
 
-def matching_paths(pattern: str) -> list[str]:
+def glob_paths(pattern: str) -> list[str]:
     """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
     # Not at the top: tasks on 0.4.0 nodes import this module together with a raftd that lacks the function.
     from raftd.tasks.files import expand_pattern
@@ -278,7 +280,7 @@ def _matches(text: str) -> Iterator[Path]:
     if os.path.exists(text) or not glob.has_magic(text):
         yield Path(text)
         return
-    names = matching_paths(text)
+    names = glob_paths(text)
     if not names:
         raise FileNotFoundError(2, "no file matches this pattern", text)
     yield from map(Path, names)

@@ -15,7 +15,7 @@ from raftd.pb import scheduler_pb2
 
 log = logging.getLogger(__name__)
 
-RENEW_S = 15.0
+RENEW_INTERVAL_S = 15.0
 """A quarter of the lowest possible ``blob_retention_ms``."""
 RENEWED_AT_ONCE = 64
 
@@ -27,14 +27,14 @@ class BlobKeepalive:
         self._sender = sender
         self.unsubmitted: dict[str, BlobRef] = {}
         self._kept: dict[object, Sequence[BlobRef]] = {}
-        self._renewing: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
     def keep_until_submitted(self, ref: BlobRef) -> None:
         """Keep a blob until `submitted` gets its digest."""
         self.unsubmitted[ref.digest] = ref
         self._start()
 
-    def submitted(self, digests: Iterable[str]) -> None:
+    def mark_submitted(self, digests: Iterable[str]) -> None:
         """Note that the cluster has accepted a task that reads these blobs."""
         for digest in digests:
             self.unsubmitted.pop(digest, None)
@@ -45,7 +45,7 @@ class BlobKeepalive:
         self._start()
 
     @contextmanager
-    def keeping(self, refs: Sequence[BlobRef]) -> Iterator[None]:
+    def keep(self, refs: Sequence[BlobRef]) -> Iterator[None]:
         """Keep blobs during the ``with`` block. They need not be stored yet."""
         self._kept[key := object()] = refs
         self._start()
@@ -56,8 +56,8 @@ class BlobKeepalive:
 
     async def close(self) -> None:
         """Stop renewing."""
-        if self._renewing is not None and self._renewing.cancel():
-            await asyncio.wait([self._renewing])
+        if self._renewal_task is not None and self._renewal_task.cancel():
+            await asyncio.wait([self._renewal_task])
 
     async def renew(self, ref: BlobRef) -> None:
         """Renew a blob once. Raises `BlobNotFound` if it is deleted or lost."""
@@ -67,12 +67,12 @@ class BlobKeepalive:
         )
 
     def _start(self) -> None:
-        if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.create_task(self._run())
+        if self._renewal_task is None or self._renewal_task.done():
+            self._renewal_task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
         while self.unsubmitted or self._kept:
-            await asyncio.sleep(RENEW_S)
+            await asyncio.sleep(RENEW_INTERVAL_S)
             refs = iter(set(self.unsubmitted.values()).union(*self._kept.values()))
             await asyncio.gather(*(self._renew_each(refs) for _ in range(RENEWED_AT_ONCE)))
 

@@ -71,7 +71,7 @@ class Transfers:
             try:
                 address = await self._next_member(tries)
                 frames = self._router.download(
-                    address, lambda s: s.blobs.Get, request, timeout_s, tries.left_s
+                    address, lambda s: s.blobs.Get, request, timeout_s, tries.remaining_s
                 )
                 if await self._write(frames, file, tries, most_bytes) == digest:
                     return
@@ -88,10 +88,10 @@ class Transfers:
                     without.add(tries.address)
                 elif missing is not None:
                     # Forget the node that has failed if it was removed: it will never answer.
-                    await self._router.refresh_members(member, tries.left_s)
+                    await self._router.refresh_members(member, tries.remaining_s)
                 if missing is not None and without.issuperset(self._router.nodes.addresses):
                     raise missing from None
-                await tries.failed(error)
+                await tries.on_failure(error)
 
     async def _without_copy(self, digest: str, timeout_s: float) -> dict[str, int]:
         """Return the addresses of the nodes that are not holders of a blob, for `Failover`."""
@@ -143,7 +143,7 @@ class Transfers:
                     full.add(tries.address)
                     if full.issuperset(self._router.nodes.addresses):
                         raise
-                await tries.failed(error)
+                await tries.on_failure(error)
 
     async def _put_to(
         self, address: str, header: pb.PutHeader, file: BinaryIO, tries: Failover, timeout_s: float
@@ -165,8 +165,8 @@ class Transfers:
         file.seek(0)
         is_short = header.size_bytes <= MIN_FRAME_BYTES
         first = pb.PutRequest(header=header, data=file.read(header.size_bytes) if is_short else b"")
-        with self._router.calling(address):
-            async with asyncio.timeout(tries.left_s) as limit:
+        with self._router.map_errors(address):
+            async with asyncio.timeout(tries.remaining_s) as limit:
                 await upload(call, first, None if is_short else frames(), on_answer)
 
     async def _next_member(self, tries: Failover) -> str:
@@ -177,7 +177,7 @@ class Transfers:
             Unavailable: it does not answer.
         """
         address = await tries.next()
-        info = await self._router.probe(address, min(tries.left_s, tries.probe_s))
+        info = await self._router.probe(address, min(tries.remaining_s, tries.probe_s))
         if info.role == "worker":
             raise errors.NotLeader(f"{info.name} is a worker, and only members answer calls about blobs")
         return address

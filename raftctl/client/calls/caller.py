@@ -22,7 +22,7 @@ from raftctl.client.calls.named_map import MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
-from raftctl.client.program.runtime_env import ProgramSurroundings, SentSurroundings
+from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT
 
@@ -56,7 +56,7 @@ class Caller:
     """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
 
     def __init__(
-        self, maps: MapRegistry, surroundings: ProgramSurroundings, template: Submission = DEFAULT_TEMPLATE
+        self, maps: MapRegistry, surroundings: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
         self._maps = maps
         self._calls = maps.calls  # sends the calls of the client, and completes their futures
@@ -64,7 +64,7 @@ class Caller:
         self._template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
         # The messages and the environment that they contain are replaced together, because threads share them.
-        self._messages: tuple[SentSurroundings | None, dict[str, pb.Submission]] = (None, {})
+        self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
         self._in_batch = threading.local()  # empty outside of `_batch`
         self._warned: set[str] = set()  # the names of functions whose calls are large
 
@@ -114,7 +114,7 @@ class Caller:
         name = self._template.name
         if not name or not callable(fn):
             return rows
-        sent, pickled = self._surroundings.sent(), MapInput()
+        sent, pickled = self._surroundings.pack(), MapInput()
         pickled.add(pickling.dump_value(fn, sent.by_name))
         read = []
         for row in rows:
@@ -141,13 +141,13 @@ class Caller:
         finally:
             vars(self._in_batch).clear()
 
-    def _find_surroundings(self) -> SentSurroundings:
+    def _find_surroundings(self) -> PackedEnv:
         batch = vars(self._in_batch)
         if not batch:
-            return self._surroundings.sent()
+            return self._surroundings.pack()
         if "sent" not in batch:
-            batch["sent"] = self._surroundings.sent()
-        found: SentSurroundings = batch["sent"]
+            batch["sent"] = self._surroundings.pack()
+        found: PackedEnv = batch["sent"]
         return found
 
     def with_options(self, **options: Any) -> Caller:
@@ -166,7 +166,7 @@ class Caller:
         for name in options.keys() - known - {"send_modules", "setup"}:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
         given = Submission("python", **{name: options[name] for name in known & options.keys()})
-        wire.submission_to_wire(given)  # refuse an invalid option once, and not in each call
+        wire.encode_submission(given)  # refuse an invalid option once, and not in each call
         options = {name: getattr(given, name, value) for name, value in options.items()}
         names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
         own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
@@ -191,7 +191,7 @@ class Caller:
         future = Future[T](self._calls)
         try:
             sent = self._find_surroundings()
-            message = self._get_message(self._template.name or pickling.name_of(fn), sent)
+            message = self._get_message(self._template.name or pickling.function_name(fn), sent)
             args, kwargs, awaited = futures.extract_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
         except Exception as error:  # pickling runs code of the user's classes, which can raise anything
@@ -204,7 +204,7 @@ class Caller:
         kept = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
         return Call(future, message, pickled, sent.blobs, awaited, kept=kept)
 
-    def _get_message(self, name: str, sent: SentSurroundings) -> pb.Submission:
+    def _get_message(self, name: str, sent: PackedEnv) -> pb.Submission:
         """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
         cached_for, messages = self._messages
         if sent is not cached_for:
@@ -213,7 +213,7 @@ class Caller:
         message = messages.get(name)
         if message is None:
             priority = self._template.priority + self._calls.notice.priority
-            message = wire.submission_to_wire(replace(self._template, priority=priority))
+            message = wire.encode_submission(replace(self._template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
             sent.add_to(message)
             message.refuse_other_python = self._surroundings.is_local

@@ -458,7 +458,7 @@ class CallCore:
 
     def _take_answer(self, replies: Sequence[pb.SubmitReply], now_s: float) -> None:
         """Handle the replies to the requests of one message."""
-        answers = [wire.accepted(reply) for reply in replies]
+        answers = [wire.decode_reply(reply) for reply in replies]
         if unavailable := [one for one in answers if isinstance(one, errors.Unavailable)]:
             self._do(Reconnect(unavailable[0]))
             return
@@ -489,7 +489,7 @@ class CallCore:
             else:
                 self._do(ReportStatus(call, is_running=False))
             return None
-        error = wire.refusal(reply.refusal)
+        error = wire.decode_refusal(reply.refusal)
         if isinstance(error, errors.Unavailable):
             self._do(Reconnect(error))
         elif error.retryable:

@@ -30,7 +30,7 @@ from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.calls.shared_blobs import CallBlobStore, CallStore
 from raftctl.client.models import Accepted
 from raftctl.client.process.identity import ForkGuard
-from raftctl.client.routing.rpc_errors import more_useful
+from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.base.backoff import ExponentialBackoff
@@ -414,7 +414,7 @@ class CallDriver:
 
     def interrupted(self, why: errors.Unavailable) -> None:
         """Fail all futures if no node has answered for `unreachable_timeout_s` seconds."""
-        self._core.last_error = more_useful(self._core.last_error, why)
+        self._core.last_error = select_error(self._core.last_error, why)
         if self._now_s() - self._heard_at_s >= self._unreachable_timeout_s:
             self._fail_all(why)
 
@@ -459,7 +459,7 @@ class CallDriver:
         """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
         self.latest = action.end.task_id, action.end.request_id
         if self.uploads.unsubmitted:
-            self.uploads.submitted(action.call.template.files.values())
+            self.uploads.mark_submitted(action.call.template.files.values())
         if action.call.stage is Stage.FETCHING:
             self._start_transfer(self._fetch(action.call, action.end))
         else:

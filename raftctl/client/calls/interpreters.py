@@ -3,7 +3,7 @@
 import asyncio
 
 from raftctl.client import errors
-from raftctl.client.routing.polling import POLL_S
+from raftctl.client.routing.polling import POLL_INTERVAL_S
 from raftctl.client.routing.sender import Sender
 from raftd.pb import scheduler_pb2 as pb
 
@@ -14,10 +14,10 @@ async def end_interpreters(sender: Sender, program: str) -> None:
     now_s = asyncio.get_running_loop().time
     sent_s: list[float] = []
     answer = await sender.call(
-        lambda s: s.scheduler.EndInterpreters, request, before_try=lambda _: sent_s.append(now_s())
+        lambda s: s.scheduler.EndInterpreters, request, before_send=lambda _: sent_s.append(now_s())
     )
     while answer.has_more:
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         answer = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
         if now_s() >= sent_s[-1] + answer.grace_ms / 1000:  # also if none is left: they may have been killed
             raise errors.WaitTimedOut(

@@ -23,7 +23,7 @@ from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
-from raftctl.client.program.runtime_env import SentSurroundings
+from raftctl.client.program.runtime_env import PackedEnv
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.sender import Sender
 from raftd.base.backoff import ExponentialBackoff
@@ -116,7 +116,7 @@ class NamedMap:
         """The futures whose tasks have not ended, in order."""
         return list(self._open.values())
 
-    def prepare(self, template: pb.Submission, sent: SentSurroundings, rows: MapInput) -> None:
+    def prepare(self, template: pb.Submission, sent: PackedEnv, rows: MapInput) -> None:
         """Create the submission."""
         message, count = self._message, len(self._open)
         message.CopyFrom(template)
@@ -222,7 +222,7 @@ class NamedMap:
         accepted = await self._until_answered(self._send)
         self._maps.note(accepted)
         self._calls.note_python(accepted.task_ids[0], self._message)
-        self._calls.uploads.submitted(self._message.files.values())
+        self._calls.uploads.mark_submitted(self._message.files.values())
         self._job_id, self._blobs = accepted.job_id, {}
         for index, future in self._open.items():
             future.task_id = accepted.task_ids[index]
@@ -238,10 +238,10 @@ class NamedMap:
         answer = await self._maps.sender.call(
             lambda s: s.scheduler.Submit,
             pb.SubmitRequest(submissions=[message]),
-            before_try=lambda request: set_request_age(request.submissions[0]),
+            before_send=lambda request: set_request_age(request.submissions[0]),
         )
         try:
-            return wire.accepted_or_raise(answer.replies[0])
+            return wire.unwrap_reply(answer.replies[0])
         except errors.QueueFull:
             message.request_id = ""  # it could be too old when the queue has room
             raise
@@ -307,7 +307,7 @@ class NamedMap:
             text = f"call {index} of the map {self._name} has no result: {why}"
             self._calls.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
             return
-        end = pb.TaskEnd(task_id=task.task_id, state=wire.state_to_wire(task.state), reason=task.reason)
+        end = pb.TaskEnd(task_id=task.task_id, state=wire.encode_state(task.state), reason=task.reason)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from raftctl.client import wire
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.models import Submission
-from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 
@@ -81,7 +81,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
         InvalidRequest: the submission is invalid.
         PayloadTooLarge: no node accepts a message of this size. The node would end the stream.
     """
-    message = wire.submission_to_wire(submission)
+    message = wire.encode_submission(submission)
     message.request_id = message.request_id or new_request_id()
     if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(
@@ -92,7 +92,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
 
 
 def encode_submissions(
-    submissions: Sequence[Submission], surroundings: ProgramSurroundings
+    submissions: Sequence[Submission], surroundings: RuntimeEnv
 ) -> tuple[Iterable[pb.Submission], Mapping[int, InvalidRequest], Mapping[str, bytes]]:
     """Convert submissions to messages.
 
@@ -173,7 +173,7 @@ def split_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submis
     start, room = 0, RequestBudget()
     for end, submission in enumerate(submissions):
         try:
-            message = wire.submission_to_wire(submission)
+            message = wire.encode_submission(submission)
         except InvalidRequest:
             continue  # an invalid submission is refused before it is sent, so it takes no space in a request
         if not room.takes(message):

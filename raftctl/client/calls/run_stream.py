@@ -13,7 +13,7 @@ from typing import Protocol
 
 from raftctl.client import errors
 from raftctl.client.routing.failover import Failover
-from raftctl.client.routing.leader_watch import until_replaced
+from raftctl.client.routing.leader_watch import wait_for_new_leader
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
@@ -117,7 +117,7 @@ class RunStream:
                     tries.restart()  # another node may lead now, and it may have failed in this round
                 except errors.Unavailable as error:
                     self._observer.interrupted(error)
-                    await tries.failed(error)
+                    await tries.on_failure(error)
         except errors.RaftdError as error:
             self._observer.failed(error)
         finally:
@@ -135,13 +135,15 @@ class RunStream:
             for work in (
                 self._write(stream),
                 self._read(stream, tries),
-                until_replaced(self._router, address, self._report),  # a paused leader cannot end the stream
+                wait_for_new_leader(
+                    self._router, address, self._report
+                ),  # a paused leader cannot end the stream
                 self._until_idle(),
                 self._end,
             )
         ]
         try:
-            with self._router.calling(address):
+            with self._router.map_errors(address):
                 done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
                 for work in done:
                     work.result()

@@ -52,7 +52,7 @@ class CallBlobStore:
     async def store(self, blobs: Mapping[str, bytes]) -> None:
         """Store these blobs, given by digest, unless the cluster certainly has them. Raises like `Client.blob_put`."""
         if not self.are_stored(blobs):
-            with self._uploads.keeping([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
+            with self._uploads.keep([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
                 await self._store_each(blobs)
 
     async def _store_each(self, blobs: Mapping[str, bytes]) -> None:

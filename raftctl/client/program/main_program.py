@@ -1,4 +1,4 @@
-"""`MAIN`: the main program of this process, as functions see it on the cluster."""
+"""`MAIN_TRACKER`: the main program of this process, as functions see it on the cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _EXTENSIONS = ("raftctl.joblib",)
 _FLAGS = {"debug": "d", "optimize": "O", "dont_write_bytecode": "B", "verbose": "v", "bytes_warning": "b"}
 
 
-class Main:
+class MainTracker:
     """Describes the main program, and notices when it defines more, as in a notebook."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class Main:
         return found
 
 
-MAIN = Main()
+MAIN_TRACKER = MainTracker()
 
 
 class ExecutorSetup:

@@ -1,4 +1,4 @@
-"""`PROGRAM`: this program's own modules. The functions that it calls on the cluster need them there.
+"""`MODULE_TRACKER`: this program's own modules. The functions that it calls on the cluster need them there.
 
 A program's own modules are those that are not installed: they are beside the program, in the current directory of a
 notebook, or in a directory of ``PYTHONPATH``.
@@ -28,13 +28,13 @@ from raftd.tasks.surroundings import (
     own_places,
 )
 
-LIMIT_BYTES = 32 * 1024 * 1024
+MAX_MODULES_BYTES = 32 * 1024 * 1024
 """The maximum total size of a program's own modules, if they are sent to other machines."""
 
 _SUFFIXES = tuple(SOURCE_SUFFIXES + EXTENSION_SUFFIXES)
 
 
-class Program:
+class ModuleTracker:
     """The program's own modules, as they were when it first called a function on the cluster.
 
     All clients of the process use the same object. So all calls run with the same version of a module, even if its file
@@ -122,7 +122,7 @@ class Program:
         imported it. Before that, it looks like any other directory.
 
         Raises:
-            InvalidRequest: the modules have more than `LIMIT_BYTES`.
+            InvalidRequest: the modules have more than `MAX_MODULES_BYTES`.
         """
         if self._sent[0] == self._version:  # no module was imported or reloaded since the last call
             return self._sent[1:]
@@ -131,11 +131,11 @@ class Program:
             if name in self._files:
                 continue
             total_bytes += path.stat().st_size
-            if total_bytes > LIMIT_BYTES:
+            if total_bytes > MAX_MODULES_BYTES:
                 self._files.clear()
                 raise InvalidRequest(
                     f"the modules of this program and the data in their packages have more than "
-                    f"{LIMIT_BYTES >> 20} MiB, among them {path}",
+                    f"{MAX_MODULES_BYTES >> 20} MiB, among them {path}",
                     "RaftExecutor(project='.') or raftctl submit --project ., which leave out the files that git "
                     "ignores; or RaftExecutor(send_modules=False), if the nodes have the modules",
                 )
@@ -162,7 +162,7 @@ class Program:
         return self._contents[file]
 
 
-PROGRAM = Program()
+MODULE_TRACKER = ModuleTracker()
 
 
 def _spec(module: ModuleType | None) -> object:

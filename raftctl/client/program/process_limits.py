@@ -20,7 +20,7 @@ _LIMITS = {
 _STATUS = "/proc/self/status"  # only Linux has it
 _UMASK = re.compile(rb"^Umask:\s*(\d+)", re.MULTILINE)
 
-_open_status: dict[int, int] = {}
+_status_fds: dict[int, int] = {}
 """The descriptor of `_STATUS`, which each call of a function reads. By process id: a fork must open its own file."""
 
 
@@ -48,13 +48,13 @@ def _umask() -> int:
     with wrong permissions.
     """
     pid = os.getpid()
-    if (status := _open_status.get(pid)) is not None and (umask := _umask_in(status)) is not None:
+    if (status := _status_fds.get(pid)) is not None and (umask := _umask_in(status)) is not None:
         return umask
     with suppress(FileNotFoundError):
         # Do not close the earlier descriptor: the program has closed it, and its number may belong to another file now.
         status = os.open(_STATUS, os.O_RDONLY)
         if (umask := _umask_in(status)) is not None:
-            _open_status[pid] = status
+            _status_fds[pid] = status
             return umask
         os.close(status)
     with TemporaryDirectory(prefix="raftctl-") as directory:

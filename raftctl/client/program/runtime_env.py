@@ -25,8 +25,8 @@ from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Submission
 from raftctl.client.process.identity import current_program_id
-from raftctl.client.program.main_program import MAIN, ExecutorSetup
-from raftctl.client.program.modules import PROGRAM
+from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
+from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
@@ -66,13 +66,13 @@ A directory on them has the same inode number on every machine, so a node can ch
 """
 
 _program_lock = threading.RLock()
-"""Guards `MAIN` and `PROGRAM`, which all threads and clients share. Reentrant, because pickling runs user code."""
+"""Guards `MAIN_TRACKER` and `MODULE_TRACKER`, which all threads and clients share. Reentrant, because pickling runs user code."""
 os.register_at_fork(
     before=_program_lock.acquire, after_in_parent=_program_lock.release, after_in_child=_program_lock.release
 )
 
 
-class SentSurroundings(Record):
+class PackedEnv(Record):
     """What a submission must contain, so that its task gets the directory, environment and modules of this program.
 
     Attributes:
@@ -193,7 +193,7 @@ def _has_own_directory(submission: Submission) -> bool:
     )
 
 
-def surroundings_digest(submission: Submission, directory: str) -> str:
+def runtime_env_digest(submission: Submission, directory: str) -> str:
     """Return the `Task.surroundings_digest` for a submission that is sent with this working directory."""
     directory = "" if _has_own_directory(submission) else directory and os.path.realpath(directory)
     env = sorted(one for one in submission.env.items() if one[0] != SHELL_VARIABLE)  # the shell is inherited
@@ -234,10 +234,10 @@ def _is_shared(device: int) -> bool:
         mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     except OSError:
         return False
-    return file_system(mounts, device) in _NETWORK_FILE_SYSTEMS
+    return file_system_type(mounts, device) in _NETWORK_FILE_SYSTEMS
 
 
-def file_system(mounts: Iterable[str], device: int) -> str:
+def file_system_type(mounts: Iterable[str], device: int) -> str:
     """Return the type of the file system with this device number, such as ``ext4``; empty if it is not mounted.
 
     Args:
@@ -266,7 +266,7 @@ def _deleted_directory() -> str:
         return os.environ.get("PWD", "")
 
 
-class ProgramSurroundings:
+class RuntimeEnv:
     """The working directory, environment and modules that the tasks of this program get.
 
     Args:
@@ -281,22 +281,22 @@ class ProgramSurroundings:
         self._cluster = cluster
         self._options = options
         self._seen: tuple[object, ...] | None = None
-        self._sent = SentSurroundings()
-        self._of_submissions: dict[_Options, ProgramSurroundings] = {}
+        self._sent = PackedEnv()
+        self._of_submissions: dict[_Options, RuntimeEnv] = {}
 
     @property
     def is_private(self) -> bool:
         """Whether the user has asked for an empty directory for each task."""
         return self._options.cwd == PRIVATE
 
-    def with_options(self, **changes: Any) -> ProgramSurroundings:
+    def with_options(self, **changes: Any) -> RuntimeEnv:
         """Return the same surroundings with other options: `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
         """
         changes = {name: _option(name, value) for name, value in changes.items()}
-        changed = ProgramSurroundings(self._state, self._cluster, replace(self._options, **changes))
+        changed = RuntimeEnv(self._state, self._cluster, replace(self._options, **changes))
         changed._add_directory(Surroundings())  # raises InvalidRequest if the directory does not exist
         return changed
 
@@ -331,7 +331,7 @@ class ProgramSurroundings:
             else:
                 options = replace(common, further_env=tuple(numbers))
             try:
-                sent = self._of(options).sent()
+                sent = self._of(options).pack()
             except InvalidRequest as error:
                 failed.update(dict.fromkeys(members, error))
                 continue
@@ -339,13 +339,13 @@ class ProgramSurroundings:
             for position, env in members.items():
                 sent.add_to(messages[position])
                 if common.kind == "shell" and (submission := submissions[position]).name:
-                    messages[position].surroundings_digest = surroundings_digest(submission, sent.directory)
+                    messages[position].surroundings_digest = runtime_env_digest(submission, sent.directory)
                 if options.further_env:
                     messages[position].env.update({name: "" for name, _ in env})
                     messages[position].env[SURROUNDINGS_VARIABLE] += f":{numbers[env]}"
         return blobs, failed
 
-    def directory_of(self, submission: Submission) -> str:
+    def resolve_cwd(self, submission: Submission) -> str:
         """Return the directory in which a task will run, if the node has it; empty if it will run in a private one.
 
         Raises:
@@ -360,16 +360,16 @@ class ProgramSurroundings:
             return "/"
         return directory if directory and _is_shared(os.stat(directory).st_dev) else ""
 
-    def _of(self, options: _Options) -> ProgramSurroundings:
+    def _of(self, options: _Options) -> RuntimeEnv:
         found = self._of_submissions.get(options)
         if found is None:
             if len(self._of_submissions) >= _REMEMBERED:
                 self._of_submissions.clear()
-            found = ProgramSurroundings(self._state, self._cluster, options)
+            found = RuntimeEnv(self._state, self._cluster, options)
             self._of_submissions[options] = found
         return found
 
-    def sent(self) -> SentSurroundings:
+    def pack(self) -> PackedEnv:
         """Return what a submission must contain now. If nothing has changed, return the same object.
 
         Raises:
@@ -389,7 +389,7 @@ class ProgramSurroundings:
         with _program_lock:
             return self._refresh()
 
-    def _refresh(self) -> SentSurroundings:
+    def _refresh(self) -> PackedEnv:
         options = self._options
         is_function = options.kind == "python"
         cwd = "" if options.cwd else _current_directory()
@@ -397,8 +397,8 @@ class ProgramSurroundings:
         # takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
         limits = process_limits() if self._state is not None and options.kind in PROGRAM_KINDS else None
-        main = MAIN.refresh() if is_function else None
-        seen = (PROGRAM.refresh() if is_function else 0, main, cwd, variables, limits)
+        main = MAIN_TRACKER.refresh() if is_function else None
+        seen = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
         if seen != self._seen:
             found = self._found()
             found.main = options.setup.add_to(main) if main and options.setup else main
@@ -407,9 +407,9 @@ class ProgramSurroundings:
             modules = b""
             if is_function and self._state is not None:
                 found.path = tuple(os.path.abspath(entry) for entry in sys.path)
-                found.sources = PROGRAM.sources()
+                found.sources = MODULE_TRACKER.sources()
             elif is_function and options.send_modules:
-                found.modules, modules = PROGRAM.modules()
+                found.modules, modules = MODULE_TRACKER.modules()
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
                 from raftd.tasks import package_versions  # not at the top: importlib.metadata loads slowly
 
@@ -420,7 +420,7 @@ class ProgramSurroundings:
             self._seen = seen
         return self._sent
 
-    def _with_setup(self, sent: SentSurroundings, found: Surroundings) -> SentSurroundings:
+    def _with_setup(self, sent: PackedEnv, found: Surroundings) -> PackedEnv:
         """Add what the setup of an executor needs. A function passes its own setup on to those that it submits."""
         if found.main is not None:
             files = {PINNED_PREFIX + digest: digest for digest in found.main.setup.blobs}
@@ -429,13 +429,15 @@ class ProgramSurroundings:
             sent = replace(sent, blobs={**sent.blobs, **own.sent[1]}, program=own.program)
         return sent
 
-    def _stored(self, found: Surroundings, modules: bytes) -> SentSurroundings:
+    def _stored(self, found: Surroundings, modules: bytes) -> PackedEnv:
         """Return what a submission must contain. ``modules`` is the blob whose digest is in ``found.modules``."""
         names = {name: "" for name, _ in self._options.env}
         if self._options.kind != "python" and found == Surroundings(with_node_env=True):
-            return SentSurroundings()  # there is nothing to send
+            return PackedEnv()  # there is nothing to send
         # A function passes its own value on to the functions that it submits.
-        reloads = os.environ.get(RELOADS_VARIABLE, "") + (f"{PROGRAM.reloads:06}" if PROGRAM.reloads else "")
+        reloads = os.environ.get(RELOADS_VARIABLE, "") + (
+            f"{MODULE_TRACKER.reloads:06}" if MODULE_TRACKER.reloads else ""
+        )
         if reloads and self._options.kind == "python":
             names[RELOADS_VARIABLE] = reloads
         key, blob = encrypt(found)
@@ -444,7 +446,7 @@ class ProgramSurroundings:
         if modules:
             files[f"blob:{found.modules}"] = found.modules
             blobs[found.modules] = modules
-        return SentSurroundings({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=found.cwd)
+        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=found.cwd)
 
     def _found(self) -> Surroundings:
         """Return the directory and the environment for the tasks, without modules."""

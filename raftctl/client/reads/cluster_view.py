@@ -21,12 +21,12 @@ from raftctl.client import errors
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
-from raftctl.client.routing.diagnosis import no_node_answers
+from raftctl.client.routing.diagnosis import unreachable_error
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
-LEADER_S = 0.3  # how long `view_cluster` waits for the election of a leader
+LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for the election of a leader
 RECENT_COUNT = 10  # how many ended tasks a status contains, unless the caller chooses another number
 
 
@@ -67,7 +67,7 @@ class ClusterView(Record):
             or any(node.is_missing for node in self.status.nodes)
             or any(info.disk_full for info in self.infos.values())
             or bool(self.silent)
-            or bool(with_lost_entries(self.infos.values()))
+            or bool(find_truncated_nodes(self.infos.values()))
             or bool(self.different_states)
             or bool(self.lacking_blobs)
         )
@@ -84,7 +84,7 @@ class ClusterView(Record):
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:
         """The members whose states differed from the leader's in the last comparison, with what to do about each."""
-        leader = probe.leading(self.infos.values())
+        leader = probe.find_leader(self.infos.values())
         return {} if leader is None else {name: self._different(name) for name in leader.other_states}
 
     def _different(self, name: str) -> errors.RaftdError:
@@ -123,31 +123,33 @@ async def view_cluster(
         NodeUnreachable: no node answers at all.
     """
     request = None if stale else pb.StatusRequest(recent_count=recent_count)
-    answers = probe.ClusterProbe(router, min(timeout_s, timeouts.NODE_ANSWERS_S))
+    answers = probe.ClusterProbe(router, min(timeout_s, timeouts.CLUSTER_PROBE_S))
 
     async def lacks() -> str:
         await answers.ask(router.nodes.addresses, request, timeout_s)
         if all(info.role == "worker" for info in answers.infos.values()):
-            await answers.ask_named_leader(request, timeout_s)  # a task on a worker knows only its own node
+            await answers.query_reported_leader(
+                request, timeout_s
+            )  # a task on a worker knows only its own node
         return "" if answers.status is not None or stale or not answers.infos else "no node leads"
 
     with contextlib.suppress(errors.WaitTimedOut):
         await Poller(min(timeout_s, leader_timeout_s)).until(lacks)
     chosen, problem = answers.status, None
     if chosen is None:
-        chosen = choose(await answers.stale_statuses(recent_count), answers.infos)
+        chosen = select_stale_status(await answers.stale_statuses(recent_count), answers.infos)
         if chosen is None:
-            raise no_node_answers(router)
+            raise unreachable_error(router)
         problem = None if stale else answers.problem or _no_leader(chosen.quorum)
     router.nodes.learn_from(chosen)
-    await answers.ask_new()
+    await answers.query_new()
     # Ask the workers, too. They are not in the address book: they would get requests that only members can answer.
     await answers.ask_workers(
         [row.name for row in chosen.nodes if row.role == "worker" and row.health == "up"]
     )
     absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
     in_pools = {row.name for row in chosen.nodes if row.is_in_pool}
-    silent = tuple(name for name in answers.silent_names() if name not in in_pools)
+    silent = tuple(name for name in answers.unreachable_names() if name not in in_pools)
     if answers.status is not None:
         # An old join file also names members that were replaced. The leader does not list them any more.
         known = {*router.nodes.addresses, *(row.name for row in chosen.nodes if not row.is_removed)}
@@ -170,7 +172,7 @@ def _no_leader(quorum: Quorum) -> errors.RaftdError:
     return errors.NoLeader("no node leads")
 
 
-def choose(statuses: Iterable[Status], infos: Mapping[str, NodeInfo]) -> Status | None:
+def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo]) -> Status | None:
     """Choose the state to show when the leader does not answer, as the docstring of this module explains."""
     groups: dict[tuple[int, str | None], list[Status]] = defaultdict(list)
     for status in statuses:
@@ -220,7 +222,7 @@ def _without_absent(status: Status, absent: Mapping[str, str]) -> Status:
     return replace(status, quorum=Quorum(voters, up, status.quorum.ok and up > voters // 2))
 
 
-def with_lost_entries(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
+def find_truncated_nodes(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
     """Return the nodes whose logs have lost acknowledged entries, according to the leader. They must be replaced."""
-    leader = probe.leading(infos)
+    leader = probe.find_leader(infos)
     return () if leader is None else tuple(peer.name for peer in leader.peers if peer.progress == "lost")

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Mapping
 from raftctl.client import errors, wire
 from raftctl.client.models import Job, Status, WatchBatch
 from raftctl.client.routing import diagnosis, timeouts
-from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
@@ -41,7 +41,7 @@ class FollowerReads:
             NodeUnreachable: no node answers.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
-        status = wire.status(await self.ask(lambda stubs: stubs.scheduler.Status, request))
+        status = wire.decode_status(await self.call(lambda stubs: stubs.scheduler.Status, request))
         self._router.nodes.learn_from(status)
         return status
 
@@ -54,8 +54,8 @@ class FollowerReads:
         request = pb.ListJobsRequest(
             unfinished=unfinished, newest_first=True, page_size=count, options=pb.ReadOptions(stale=True)
         )
-        answer = await self.ask(lambda stubs: stubs.scheduler.ListJobs, request)
-        return tuple(wire.job(message, answer.read) for message in answer.jobs)
+        answer = await self.call(lambda stubs: stubs.scheduler.ListJobs, request)
+        return tuple(wire.decode_job(message, answer.read) for message in answer.jobs)
 
     async def watch(self, from_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield all changes from a log index on. If the node is lost, continue with another one.
@@ -73,7 +73,7 @@ class FollowerReads:
                         tries.progress(next_index)
                         yield batch
             except errors.Unavailable as error:
-                await tries.failed(error)
+                await tries.on_failure(error)
 
     async def _batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield what one node sends.
@@ -83,32 +83,36 @@ class FollowerReads:
         """
         name, leader = self._router.nodes.name_of(address), None
         request = pb.WatchRequest(from_index=next_index)
-        stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, timeouts.SILENCE_S)
+        stream = self._router.stream(address, lambda s: s.scheduler.Watch, request, timeouts.STREAM_IDLE_S)
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 if response is not None:
                     for change in response.changes:
                         leader = change.node if change.change == "leader" else leader
-                    yield wire.watch_batch(response)
+                    yield wire.decode_watch_batch(response)
                 elif leader == "":
                     self._cut_off[address] += 1
                     raise errors.NoLeader(f"{name} knows no leader")
                 else:
-                    await self._router.reach(address, timeouts.SILENCE_S, trusted_s=timeouts.SILENCE_S)
+                    await self._router.reach(
+                        address, timeouts.STREAM_IDLE_S, trusted_s=timeouts.STREAM_IDLE_S
+                    )
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
-    async def ask(self, pick: Pick[Req, Res], request: Req) -> Res:
+    async def call(self, pick: UnaryRpc[Req, Res], request: Req) -> Res:
         """Send a request for a stale read. Raises NodeUnreachable if no node answers."""
         # The caller shows the error and asks again, so give up early.
         tries = Failover(
-            self._router, 2 * timeouts.FIRST_TRY_S, rounds=3, prefer="follower", avoid=self._cut_off
+            self._router, 2 * timeouts.INITIAL_RPC_S, rounds=3, prefer="follower", avoid=self._cut_off
         )
         try:
             while True:
                 try:
                     address = await tries.next()
-                    return await self._router.ask(address, pick, request, min(tries.left_s, tries.answer_s))
+                    return await self._router.call_node(
+                        address, pick, request, min(tries.remaining_s, tries.rpc_s)
+                    )
                 except errors.Unavailable as error:
-                    await tries.failed(error)
+                    await tries.on_failure(error)
         except errors.NodeUnreachable as error:
-            raise diagnosis.no_node_answers(self._router) from error
+            raise diagnosis.unreachable_error(self._router) from error

@@ -107,14 +107,14 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
         try:
             return await _receive(router, await tries.next(), tries)
         except errors.Unavailable as error:
-            await tries.failed(error)
+            await tries.on_failure(error)
 
 
 async def _receive(router: Router, address: str, tries: Failover) -> AttemptHistory:
     columns = {name: array("q") for name in _COLUMNS}
     texts: list[str] = []
     next_index = 0
-    request, silence_s = pb.ListAttemptsRequest(), min(tries.left_s, tries.answer_s)
+    request, silence_s = pb.ListAttemptsRequest(), min(tries.remaining_s, tries.rpc_s)
     async with aclosing(
         router.download(address, lambda s: s.scheduler.ListAttempts, request, silence_s)
     ) as responses:

@@ -19,11 +19,11 @@ from raftctl.client.routing import diagnosis, probe
 from raftctl.client.routing.router import Router
 from raftd.pb import admin_pb2 as pb
 
-COLLECT_S = 0.2
+BATCH_WINDOW_S = 0.2
 """New events are collected for this long, so that those of different nodes can be sorted by time."""
 DISCOVER_S = 3.0
 """If nothing has happened for this long, look for new members."""
-RECONNECT_PAUSE_S = 0.5
+RECONNECT_DELAY_S = 0.5
 
 
 class RaftWatcher:
@@ -52,11 +52,11 @@ class RaftWatcher:
         Raises:
             RaftdError: no node answers, or all refuse to.
         """
-        await probe.learn_members(self._router, self._answer_s)
+        await probe.discover_members(self._router, self._answer_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
         if not self._last:
             refused = (error for error in self._silent.values() if not isinstance(error, errors.Unavailable))
-            raise next(refused, diagnosis.no_node_answers(self._router))
+            raise next(refused, diagnosis.unreachable_error(self._router))
         yield self._take()
         readers: dict[str, asyncio.Task[None]] = {}
         try:
@@ -68,9 +68,9 @@ class RaftWatcher:
                     async with asyncio.timeout(DISCOVER_S):
                         await self._changed.wait()
                 except TimeoutError:
-                    await probe.learn_members(self._router, self._answer_s)
+                    await probe.discover_members(self._router, self._answer_s)
                     continue
-                await asyncio.sleep(COLLECT_S)
+                await asyncio.sleep(BATCH_WINDOW_S)
                 for error in self._silent.values():
                     if isinstance(error, errors.Unauthenticated):
                         raise error
@@ -103,7 +103,7 @@ class RaftWatcher:
                     self._changed.set()
             if not follow:
                 return
-            await asyncio.sleep(RECONNECT_PAUSE_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
     async def _receive(self, address: str, *, follow: bool) -> None:
         asked_ms, shift_ms = probe.now_ms(), None
@@ -113,7 +113,7 @@ class RaftWatcher:
             async for response in responses:
                 if response is not None:
                     if shift_ms is None:
-                        shift_ms = probe.shift_between(asked_ms, response.now_us / 1000, probe.now_ms())
+                        shift_ms = probe.clock_correction_ms(asked_ms, response.now_us / 1000, probe.now_ms())
                     self._add(address, response, shift_ms)
                 elif shift_ms is None:
                     raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} does not answer")
@@ -126,7 +126,9 @@ class RaftWatcher:
         if last is None and response.since_us:
             self._known_since_ms[node] = response.since_us / 1000 + shift_ms
         events = [
-            wire.raft_event(one, response, shift_ms) for one in response.events if one.number > (last or 0)
+            wire.decode_raft_event(one, response, shift_ms)
+            for one in response.events
+            if one.number > (last or 0)
         ]
         self._last[node, start] = events[-1].number if events else last or 0
         self._events += events

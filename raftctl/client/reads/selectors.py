@@ -1,4 +1,4 @@
-"""`find`: the one function that says which tasks and jobs a word means, for the SDK and the command line.
+"""`resolve`: the one function that says which tasks and jobs a word means, for the SDK and the command line.
 
 ``t17``, ``j3``  A task, and a job. A number without a letter is a task; for a command about jobs, it is a job.
 ``t3-t9``        A range, also of jobs. The letters can be left out.
@@ -33,7 +33,7 @@ CANCEL_ROUNDS = 3
 MAX_JOBS = 500
 """How many of the newest jobs are searched for a name that none of their tasks has, such as that of an ended graph."""
 
-OLD_MS = 3_600_000
+AGE_WARNING_MS = 3_600_000
 """If a name means something that ended longer ago, a note says so. A newer record may have been purged."""
 
 _RANGE = re.compile(r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?")
@@ -64,10 +64,10 @@ class Resolution(Record):
         others: further ones, the oldest first.
         name, owner: what was searched for; empty if the word is not a name. Only names have the following fields.
         unfinished: those that have not ended, in the order in which to cancel them. This includes older jobs that
-            `newest` continues, because a change of a job does not reach the tasks that it reuses.
+            `find_newest` continues, because a change of a job does not reach the tasks that it reuses.
         ignored: those of `others` whose outcome does not count, because they are being cancelled.
-        last_task: the number of the last task that was submitted with `newest`.
-        age: how long ago `newest` has ended, if that is more than `OLD_MS`.
+        last_task: the number of the last task that was submitted with `find_newest`.
+        age: how long ago `find_newest` has ended, if that is more than `AGE_WARNING_MS`.
     """
 
     newest: str
@@ -85,20 +85,20 @@ class Resolution(Record):
         return (*self.others, self.newest) if self.name else (self.newest, *self.others)
 
     @property
-    def left_out(self) -> str:
-        """What to tell the user if only `newest` is used; empty if that leaves nothing out."""
+    def ambiguity_warning(self) -> str:
+        """What to tell the user if only `find_newest` is used; empty if that leaves nothing out."""
         others = [one for one in self.others if self.name and one not in self.ignored]
         shown = " ".join(others[:5]) + " ..." * (len(others) > 5)
         return shown and f"{self.name} means only {self.newest} here; also unfinished with this name: {shown}"
 
 
-async def find(
+async def resolve(
     client: Reader,
     words: Iterable[str],
     *,
     own: bool = False,
     runs: bool = False,
-    about_jobs: bool = False,
+    prefer_jobs: bool = False,
     stale: bool = False,
 ) -> list[Resolution]:
     """Return what these words mean. Do not check that an id exists.
@@ -106,7 +106,7 @@ async def find(
     Args:
         own: never take the name of another owner. Otherwise, that is done if the user has nothing with this name.
         runs: the name of a schedule means only its runs.
-        about_jobs: a number and ``last`` mean a job.
+        prefer_jobs: a number and ``last`` mean a job.
         stale: let any node answer.
 
     Raises:
@@ -120,36 +120,38 @@ async def find(
             raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
         if word == LAST:
             client._save_last()
-            found.append(await (_last_job if about_jobs else _last_submitted)(client, stale=stale))
+            found.append(await (_last_job if prefer_jobs else _last_submitted)(client, stale=stale))
         elif span := _RANGE.fullmatch(word):
-            found += map(Resolution, _range(span, "j" if about_jobs else "t"))
-        elif latest := await newest(client, word, (await client.whoami()).owner, runs=runs, stale=stale):
+            found += map(Resolution, _range(span, "j" if prefer_jobs else "t"))
+        elif latest := await find_newest(client, word, (await client.whoami()).owner, runs=runs, stale=stale):
             found.append(await _with_unfinished(client, latest, runs=runs, stale=stale))
-        elif latest := await newest(client, word, "", runs=runs, stale=stale):
+        elif latest := await find_newest(client, word, "", runs=runs, stale=stale):
             if own:
-                message = f"you have nothing with the name {word!r}; {id_of(latest)} belongs to another owner"
-                raise UnknownName(message, f"its id, if you are an operator: {id_of(latest)}")
+                message = (
+                    f"you have nothing with the name {word!r}; {get_id(latest)} belongs to another owner"
+                )
+                raise UnknownName(message, f"its id, if you are an operator: {get_id(latest)}")
             found.append(await _with_unfinished(client, latest, runs=runs, stale=stale))
         elif "," in word:
-            found += await find(
-                client, word.split(","), own=own, runs=runs, about_jobs=about_jobs, stale=stale
+            found += await resolve(
+                client, word.split(","), own=own, runs=runs, prefer_jobs=prefer_jobs, stale=stale
             )
         else:
-            raise unknown(word)
+            raise unknown_name_error(word)
     return found
 
 
-async def find_one(client: Reader, word: str, *, own: bool = False, runs: bool = False) -> str:
-    """Return the one task or job that a word means, as `find` does. Warn if a name means others, too."""
-    found, *others = await find(client, [word], own=own, runs=runs)
+async def resolve_one(client: Reader, word: str, *, own: bool = False, runs: bool = False) -> str:
+    """Return the one task or job that a word means, as `resolve` does. Warn if a name means others, too."""
+    found, *others = await resolve(client, [word], own=own, runs=runs)
     if others:
         raise InvalidRequest(f"{word} means several tasks or jobs", f"one of them, such as {found.newest}")
-    if found.left_out:
-        warnings.warn(found.left_out, stacklevel=3)
+    if found.ambiguity_warning:
+        warnings.warn(found.ambiguity_warning, stacklevel=3)
     return found.newest
 
 
-def unknown(name: str) -> UnknownName:
+def unknown_name_error(name: str) -> UnknownName:
     """Return the error for a name that nothing has."""
     return UnknownName(f"there is no task, job or name {name!r}", "raftctl task list, or raftctl job list")
 
@@ -180,12 +182,12 @@ def validate_name(name: str, array: ArrayRange | None = None) -> None:
         )
 
 
-def id_of(found: Task | Job) -> str:
+def get_id(found: Task | Job) -> str:
     """Return the id of a task or job."""
     return found.task_id if isinstance(found, Task) else found.job_id
 
 
-def last_run(schedule: Task) -> str:
+def last_run_id(schedule: Task) -> str:
     """Return the last run of a schedule. Raises NotFound if it has had none."""
     if schedule.schedule is None or schedule.schedule.last_run is None:
         raise NotFound(
@@ -197,7 +199,7 @@ def last_run(schedule: Task) -> str:
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-async def newest(
+async def find_newest(
     client: Reader, name: str, owner: str, *, runs: bool = False, stale: bool = False
 ) -> Task | Job | None:
     """Return the newest task, job or schedule with this name; None if there is none.
@@ -237,34 +239,34 @@ def _submission_of(task: Task) -> str:
 
 async def _with_unfinished(client: Reader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
     """Return the meaning of a name, given its newest submission."""
-    name, owner, ident = latest.name, latest.owner, id_of(latest)
+    name, owner, ident = latest.name, latest.owner, get_id(latest)
     tasks = [one async for one in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
     jobs = [one async for one in client.jobs(unfinished=True, owner=owner, stale=stale) if one.name == name]
-    ended_since = set(filter(is_job, map(_submission_of, tasks))) - set(map(id_of, jobs))
+    ended_since = set(filter(is_job, map(_submission_of, tasks))) - set(map(get_id, jobs))
     jobs += [await client.job(job_id, stale=stale) for job_id in ended_since]
     if runs:
         tasks = [one for one in tasks if one.schedule is None]
         if isinstance(latest, Task) and latest.schedule is not None:
             is_new = latest.schedule.last_run is None and (tasks or jobs)
-            ident = id_of((tasks or jobs)[-1]) if is_new else last_run(latest)
+            ident = get_id((tasks or jobs)[-1]) if is_new else last_run_id(latest)
     else:  # a run by hand with the same name does not hide the schedule
         ident = next((one.task_id for one in tasks if one.schedule is not None), ident)
     single, continued = await _outside_of_jobs(client, tasks, jobs, ident, stale=stale)
     found: list[Task | Job] = [*jobs, *single]
     found.sort(key=_last_task)
-    others = [one for one in found if id_of(one) != ident and id_of(one) not in continued]
+    others = [one for one in found if get_id(one) != ident and get_id(one) not in continued]
     now, ended_ms = now_ms(latest.read), latest.finished_at_ms
     return Resolution(
         ident,
-        tuple(map(id_of, others)),
+        tuple(map(get_id, others)),
         name,
         owner,
         # Running work comes last, because its end frees slots. Newer work comes first, because it may wait for older.
-        unfinished=tuple(map(id_of, sorted(found, key=lambda one: (_is_running(one), -_last_task(one))))),
-        ignored=frozenset(id_of(one) for one in others if _is_cancelled(one)),
+        unfinished=tuple(map(get_id, sorted(found, key=lambda one: (_is_running(one), -_last_task(one))))),
+        ignored=frozenset(get_id(one) for one in others if _is_cancelled(one)),
         last_task=_last_task(latest),
         age=format_age(ended_ms, now)
-        if ended_ms and now - ended_ms > OLD_MS and ident == id_of(latest)
+        if ended_ms and now - ended_ms > AGE_WARNING_MS and ident == get_id(latest)
         else "",
     )
 
@@ -312,32 +314,32 @@ def _is_cancelled(found: Task | Job) -> bool:
 
 # --- changing --------------------------------------------------------------------------------------------------------
 
-Send = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
+BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
 """Changes the tasks and jobs with these ids in one request, and returns the reply for each."""
 
 
-async def change(client: Reader, words: Iterable[str], send: Send) -> list[Affected]:
+async def apply_to(client: Reader, words: Iterable[str], send: BatchOperation) -> list[Affected]:
     """Change what these words mean now. Of a name, leave out what has ended, unless all of it has."""
-    found = await find(client, words, own=True)
+    found = await resolve(client, words, own=True)
     replies = await _send_all([ident for one in found for ident in one.unfinished[::-1] or one.ids], send)
     return list(replies.values())
 
 
 async def cancel(
-    client: Reader, words: Iterable[str], send: Send, *, about_jobs: bool = False
+    client: Reader, words: Iterable[str], send: BatchOperation, *, prefer_jobs: bool = False
 ) -> list[list[Affected]]:
     """Cancel what these words mean, and what gets one of their names meanwhile. Return the replies for each word.
 
     Raises:
         Rejected: new work still gets a name after `CANCEL_ROUNDS` rounds.
     """
-    found = [await find(client, [word], own=True, about_jobs=about_jobs) for word in words]
+    found = [await resolve(client, [word], own=True, prefer_jobs=prefer_jobs) for word in words]
     ids = [ident for meanings in found for one in meanings for ident in (*one.unfinished, *one.ids)]
     replies = await _send_all(ids, send)
     for meanings in found:
         for name in [one.name for one in meanings if one.name]:
             for done_count in range(1, CANCEL_ROUNDS + 1):
-                [now] = await find(client, [name], own=True)
+                [now] = await resolve(client, [name], own=True)
                 if not (new := [ident for ident in now.unfinished if ident not in replies]):
                     break
                 if done_count == CANCEL_ROUNDS:
@@ -353,7 +355,7 @@ async def cancel(
     ]
 
 
-async def _send_all(ids: Iterable[str], send: Send) -> dict[str, Affected]:
+async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affected]:
     once = list(dict.fromkeys(ids))
     starts = range(0, len(once), IDS_AT_ONCE)
     replies = [reply for start in starts for reply in await send(once[start : start + IDS_AT_ONCE])]
@@ -363,7 +365,7 @@ async def _send_all(ids: Iterable[str], send: Send) -> dict[str, Affected]:
 # --- waiting ---------------------------------------------------------------------------------------------------------
 
 
-class Awaited:
+class WaitSet:
     """What a wait for some words must wait for. Call `next` and wait for its result, until that is empty.
 
     No unfinished task is missed: tasks are listed in ascending order, new ones have higher ids, and ended ones stay so.
@@ -409,7 +411,7 @@ class Awaited:
     async def _since(self, before: Resolution) -> tuple[Resolution, list[str]]:
         """Return what a name means now, and what is new or unfinished, except schedules and their endless runs."""
         client, name, owner = self._client, before.name, before.owner
-        latest = await newest(client, name, owner)
+        latest = await find_newest(client, name, owner)
         if latest is None:
             return before, []
         meant = await _with_unfinished(client, latest, runs=False, stale=False)
@@ -480,7 +482,7 @@ async def _noted_task(client: Reader, *, stale: bool) -> tuple[Task | None, list
     ids, request_id = last.load_submission(client.place)
     if not ids:
         return None, []
-    task_id, *revived = [one.newest for one in await find(client, ids.split(","))]
+    task_id, *revived = [one.newest for one in await resolve(client, ids.split(","))]
     try:
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:

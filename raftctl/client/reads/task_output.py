@@ -26,7 +26,7 @@ CONFIRM_TIMEOUT_S = 10.0
 QUIET_S = 60.0
 """How often a program that need not confirm anything wakes up while no output arrives."""
 
-PAUSES_S = (0.5, 1.0)
+BACKOFF_RANGE_S = (0.5, 1.0)
 """The first and the longest pause after all nodes have failed. They are long, so that a node can restart meanwhile."""
 
 ROUNDS = 4
@@ -39,7 +39,7 @@ REPORTED_FAILURES = 2
 """Tell the caller after this many failures in a row. After a single one, another node usually answers."""
 
 
-def stdout_in_record(task: Task) -> bytes | None:
+def inline_stdout(task: Task) -> bytes | None:
     """Return all of a program's stdout if the record of its task has it. The record survives the loss of the node."""
     if task.kind != "shell" or task.state is not TaskState.SUCCEEDED or task.hidden:
         return None
@@ -47,7 +47,7 @@ def stdout_in_record(task: Task) -> bytes | None:
     return stdout if stdout is not None and len(stdout) < STDOUT_RESULT_BYTES else None
 
 
-class Seen:
+class OutputCursor:
     """Drops output that the caller already has. After a reconnect, the node sends all output again."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Seen:
         """Return up to which positions of stdout and stderr the caller has everything."""
         return self._ends[OutputStream.STDOUT], self._ends[OutputStream.STDERR]
 
-    def fresh(self, chunk: LogChunk) -> LogChunk | None:
+    def advance(self, chunk: LogChunk) -> LogChunk | None:
         """Return the part of a chunk that is new, or None."""
         seen = max(self._ends[chunk.stream] - chunk.offset, 0)
         size = chunk.left_out_bytes or len(chunk.data)
@@ -77,9 +77,11 @@ async def read_output(
         TaskNotFound, LogsGone: there is no output to show.
         Unavailable: no node can send it.
     """
-    seen, failures = Seen(), 0
+    seen, failures = OutputCursor(), 0
     tries = Failover(
-        router, rounds=CONSUME_ROUNDS if request.consume else ROUNDS, pause=ExponentialBackoff(*PAUSES_S)
+        router,
+        rounds=CONSUME_ROUNDS if request.consume else ROUNDS,
+        pause=ExponentialBackoff(*BACKOFF_RANGE_S),
     )
     while True:
         try:
@@ -93,11 +95,11 @@ async def read_output(
             failures += 1
             if on_interruption is not None and failures >= REPORTED_FAILURES:
                 on_interruption(error.message)
-            await tries.failed(error)
+            await tries.on_failure(error)
 
 
 async def _read_from(
-    router: Router, address: str, request: pb.LogsRequest, seen: Seen
+    router: Router, address: str, request: pb.LogsRequest, seen: OutputCursor
 ) -> AsyncGenerator[LogChunk, None]:
     """Yield what one node sends and the caller does not have yet. If the request says so, confirm it."""
     confirmed = 0
@@ -109,7 +111,7 @@ async def _read_from(
         async for message in responses:
             if message is not None:
                 request.attempt = message.attempt  # read the same attempt after a reconnect
-                if (fresh := seen.fresh(wire.LOG_CHUNK.from_message(message))) is not None:
+                if (fresh := seen.advance(wire.LOG_CHUNK.from_message(message))) is not None:
                     yield fresh
             read = sum(seen.positions())
             if request.consume and read - confirmed >= (CONFIRM_BYTES if message is not None else 1):
@@ -121,7 +123,7 @@ async def _read_from(
             await _confirm(router, address, request, seen)
 
 
-async def _confirm(router: Router, address: str, request: pb.LogsRequest, seen: Seen) -> None:
+async def _confirm(router: Router, address: str, request: pb.LogsRequest, seen: OutputCursor) -> None:
     """Tell the node that runs the attempt how much of the output the caller has."""
     stdout_bytes, stderr_bytes = seen.positions()
     confirmation = pb.ConfirmOutputRequest(
@@ -130,4 +132,4 @@ async def _confirm(router: Router, address: str, request: pb.LogsRequest, seen: 
         stdout_bytes=stdout_bytes,
         stderr_bytes=stderr_bytes,
     )
-    await router.ask(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)
+    await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)

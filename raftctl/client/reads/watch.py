@@ -18,7 +18,7 @@ from raftctl.client import errors, wire
 from raftctl.client.models import Job, Task, WatchBatch
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
-from raftctl.client.routing.leader_watch import until_replaced
+from raftctl.client.routing.leader_watch import wait_for_new_leader
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
@@ -96,12 +96,12 @@ class Watcher:
                 if not reported:
                     reported = True
                     yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
-                await tries.failed(error)
+                await tries.on_failure(error)
 
     async def _next_index(self) -> int:
         """Ask the leader for the index of the next log entry."""
         answer = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
-        self._router.nodes.learn_from(wire.status(answer))
+        self._router.nodes.learn_from(wire.decode_status(answer))
         return answer.read.applied_index + 1
 
     async def _batches(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
@@ -111,9 +111,9 @@ class Watcher:
             _Replaced: another node leads.
             RaftdError: the stream failed.
         """
-        replaced = asyncio.create_task(until_replaced(self._router, address))
+        replaced = asyncio.create_task(wait_for_new_leader(self._router, address))
         stream = self._router.stream(
-            address, lambda s: s.scheduler.Watch, request, timeouts.SILENCE_S, replaced
+            address, lambda s: s.scheduler.Watch, request, timeouts.STREAM_IDLE_S, replaced
         )
         self._waiting.begin()
         try:
@@ -121,7 +121,7 @@ class Watcher:
                 async for response in responses:
                     self._waiting.check()
                     if response is not None:
-                        yield wire.watch_batch(response)
+                        yield wire.decode_watch_batch(response)
             if replaced.done():
                 raise _Replaced
             if not request.to_index:
@@ -157,7 +157,7 @@ class Watcher:
 
         def take(task: Task) -> None:
             if task.task_id in open_ids:
-                wire.refuse_schedule(task)
+                wire.reject_schedule(task)
             if task.state.terminal and task.task_id in open_ids:
                 open_ids.discard(task.task_id)
                 ended[task.task_id] = task

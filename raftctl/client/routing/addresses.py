@@ -75,7 +75,7 @@ class AddressBook:
         """Return whether a node has answered its last request, less than `within_s` seconds ago."""
         return time.monotonic() - self._heard_at_s.get(address, -math.inf) < within_s
 
-    def note_answer(self, address: str) -> None:
+    def record_success(self, address: str) -> None:
         """Remember that a node answers."""
         del self._failed[address]
         self._heard_at_s[address] = time.monotonic()

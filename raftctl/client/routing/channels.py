@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftctl.client import errors
 from raftctl.client.process.user import current_user
 from raftctl.client.routing.addresses import AddressBook
-from raftctl.client.routing.rpc_errors import error_of
+from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
 from raftd import __version__
 from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
@@ -27,9 +27,9 @@ from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
-Pick: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
+UnaryRpc: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
 """Chooses a method of a node's API, such as ``lambda s: s.scheduler.Get``."""
-PickStream: TypeAlias = "Callable[[Stubs], aio.UnaryStreamMultiCallable[Req, Res]]"
+StreamRpc: TypeAlias = "Callable[[Stubs], aio.UnaryStreamMultiCallable[Req, Res]]"
 
 # Otherwise gRPC restarts its threads in each fork of the program, such as a manager or a pool of multiprocessing, and
 # the fork often crashes. Tasks get `os.environ`, which `putenv` does not change.
@@ -174,7 +174,7 @@ class ChannelPool:
         self._stubs.clear()
 
     @contextlib.contextmanager
-    def calling(self, address: str, token: str = "") -> Iterator[None]:
+    def map_errors(self, address: str, token: str = "") -> Iterator[None]:
         """Convert the errors of a call to one node within the block, and note what they show about the nodes.
 
         Args:
@@ -221,7 +221,7 @@ class ChannelPool:
 
     def _note_failure(self, address: str, error: aio.AioRpcError) -> errors.RaftdError:
         name = self.nodes.name_of(address)
-        found = error_of(error, name)
+        found = from_rpc_error(error, name)
         self.waiting.pop(address, None)
         if isinstance(found, errors.WaitsForMembers):
             self.waiting[address] = found
@@ -243,8 +243,8 @@ class ChannelPool:
         if address:
             self.nodes.set_leader(name, address)
 
-    async def ask(
-        self, address: str, pick: Pick[Req, Res], request: Req, timeout_s: float, worker: str = ""
+    async def call_node(
+        self, address: str, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float, worker: str = ""
     ) -> Res:
         """Send a request to one node, once.
 
@@ -256,14 +256,14 @@ class ChannelPool:
         """
         metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
         call = pick(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
-        with self.calling(address):
+        with self.map_errors(address):
             response = await call
             self._note_leader(await call.trailing_metadata())
-        self.nodes.note_answer(address)
+        self.nodes.record_success(address)
         return response
 
     async def download(
-        self, address: str, pick: PickStream[Req, Res], request: Req, silence_s: float, first_s: float = 0.0
+        self, address: str, pick: StreamRpc[Req, Res], request: Req, silence_s: float, first_s: float = 0.0
     ) -> AsyncGenerator[Res, None]:
         """Yield the responses of one node, which sends them without long pauses.
 
@@ -278,7 +278,7 @@ class ChannelPool:
         limit_s = first_s or silence_s
         try:
             while True:
-                with self.calling(address):
+                with self.map_errors(address):
                     async with asyncio.timeout(limit_s):
                         response: Any = await call.read()
                 if response is aio.EOF:
@@ -291,7 +291,7 @@ class ChannelPool:
     async def stream(
         self,
         address: str,
-        pick: PickStream[Req, Res],
+        pick: StreamRpc[Req, Res],
         request: Req,
         silence_s: float,
         until: asyncio.Future[None] | None = None,
@@ -314,7 +314,7 @@ class ChannelPool:
                 if not reading.done():
                     yield None
                     continue
-                with self.calling(address, token):
+                with self.map_errors(address, token):
                     response = reading.result()
                 reading = None
                 if response is aio.EOF:
@@ -332,11 +332,11 @@ class ChannelPool:
             await self.probe(address, timeout_s)
 
     async def probe(self, address: str, timeout_s: float) -> NodeInfoResponse:
-        """Check that a node answers, and remember the leader that it names. Raises like `ask`.
+        """Check that a node answers, and remember the leader that it names. Raises like `call_node`.
 
         A paused node accepts connections but never answers, so a request to it would wait until its own timeout.
         """
-        info = await self.ask(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
+        info = await self.call_node(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
         if info.leader_address:
             self.nodes.set_leader(info.leader, info.leader_address)
         elif address == self.nodes.last_leader:

@@ -22,7 +22,7 @@ from raftd.errors import Remedy
 E = TypeVar("E", bound=errors.RaftdError)
 
 
-def no_node_answers(router: Router) -> errors.NodeUnreachable:
+def unreachable_error(router: Router) -> errors.NodeUnreachable:
     """Return the error to raise if no node answers."""
     if router.refusal is not None:
         return router.refusal
@@ -70,16 +70,16 @@ async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdEr
 
 
 async def _explained(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
-    answers = await probe.ask_all(router, timeouts.NODE_ANSWERS_S)
+    answers = await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)
     infos = answers.infos
     if not infos:
-        return no_node_answers(router)
-    known = await probe.learn_members(router, timeouts.NODE_ANSWERS_S)
+        return unreachable_error(router)
+    known = await probe.discover_members(router, timeouts.CLUSTER_PROBE_S)
     strangers = [one.address for one in known if one.voter and one.address not in answers.asked]
-    if strangers and probe.leading(infos.values()) is None:
+    if strangers and probe.find_leader(infos.values()) is None:
         return _only_some_asked(failure, list(infos.values()), strangers)
     voters = [member.name for member in known if member.voter]
-    voters = voters or [*infos, *answers.silent_names()]
+    voters = voters or [*infos, *answers.unreachable_names()]
     down = [name for name in voters if name not in infos]
     up = len(voters) - len(down)
     if up <= len(voters) // 2:

@@ -4,9 +4,9 @@
     while True:
         try:
             address = await tries.next()
-            return await router.ask(address, ...)
+            return await router.call_node(address, ...)
         except errors.Unavailable as error:
-            await tries.failed(error)
+            await tries.on_failure(error)
 
 The caller decides which errors are worth another try. `Failover` decides which node is next, when to pause, when to give
 up, and which error to raise then.
@@ -22,7 +22,7 @@ from typing import Literal
 from raftctl.client import errors
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import ChannelPool
-from raftctl.client.routing.rpc_errors import more_useful
+from raftctl.client.routing.rpc_errors import select_error
 from raftd.base.backoff import ExponentialBackoff
 
 
@@ -62,7 +62,7 @@ class Failover:
         self._rounds = rounds
         self._prefer = prefer
         self._avoid = {} if avoid is None else avoid
-        self._pause = pause or ExponentialBackoff(timeouts.FIRST_PAUSE_S, timeouts.LONGEST_PAUSE_S)
+        self._pause = pause or ExponentialBackoff(timeouts.INITIAL_BACKOFF_S, timeouts.MAX_BACKOFF_S)
         self.address = ""
         self._furthest = 0
         self.restart()
@@ -70,7 +70,7 @@ class Failover:
     def restart(self) -> None:
         """Forget all failures, and count the timeout from now on. Call this when a stream has done something useful."""
         self.error: errors.RaftdError | None = None
-        self.probe_s, self.answer_s = timeouts.FIRST_PROBE_S, timeouts.FIRST_TRY_S
+        self.probe_s, self.rpc_s = timeouts.INITIAL_PROBE_S, timeouts.INITIAL_RPC_S
         self._deadline_s = time.monotonic() + self._timeout_s
         self._rounds_left = self._rounds
         self._failed: set[str] = set()  # the nodes that have failed in this round
@@ -86,7 +86,7 @@ class Failover:
             self.restart()
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """The time until the timeout, in seconds."""
         return self._deadline_s - time.monotonic()
 
@@ -96,22 +96,22 @@ class Failover:
         Raises:
             Unavailable: the round or the time has ended without such a node. Pass this error to `failed`, too.
         """
-        if self.left_s <= 0:
+        if self.remaining_s <= 0:
             raise errors.NodeUnreachable("no node answered in time")
         while True:
             address = self.address = self._choose()
             try:
                 if len(self._connections.nodes.addresses) > 1:  # otherwise there is no choice
-                    await self._connections.reach(address, min(self.left_s, self.probe_s), math.inf)
+                    await self._connections.reach(address, min(self.remaining_s, self.probe_s), math.inf)
             except errors.Unavailable as error:
                 self._note(error)
-                if self._is_round_over or self.left_s <= 0:
+                if self._is_round_over or self.remaining_s <= 0:
                     raise
             else:
                 if self._prefer == "any" or address == self._choose():
                     return address
 
-    async def failed(self, error: errors.RaftdError) -> None:
+    async def on_failure(self, error: errors.RaftdError) -> None:
         """Note that the current try has failed. If it was the last of its round, pause.
 
         Raises:
@@ -122,11 +122,11 @@ class Failover:
             self._rounds_left -= 1
             if not self._rounds_left:
                 raise most_useful
-            await asyncio.sleep(min(self.left_s, self._pause.next_delay() * random.uniform(0.5, 1.0)))
+            await asyncio.sleep(min(self.remaining_s, self._pause.next_delay() * random.uniform(0.5, 1.0)))
             self._failed.clear()
-            self.probe_s = min(2 * self.probe_s, timeouts.LONGEST_TRY_S)
-            self.answer_s = min(2 * self.answer_s, timeouts.LONGEST_TRY_S)
-        if self.left_s <= 0:
+            self.probe_s = min(2 * self.probe_s, timeouts.MAX_RPC_S)
+            self.rpc_s = min(2 * self.rpc_s, timeouts.MAX_RPC_S)
+        if self.remaining_s <= 0:
             raise most_useful
 
     def _choose(self) -> str:
@@ -143,5 +143,5 @@ class Failover:
         if isinstance(error, errors.ChangePending):  # the leader says so, and all nodes would ask the leader
             self._failed.update(self._connections.nodes.addresses)
             self.error = None
-        self.error = more_useful(self.error, error)
+        self.error = select_error(self.error, error)
         return self.error

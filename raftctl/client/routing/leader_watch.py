@@ -23,7 +23,7 @@ _PAUSES_S = (0.1, 10.0)
 """The first and the longest pause. Thousands of clients may wait for a cluster without a leader."""
 
 
-async def unless_replaced(connections: ChannelPool, address: str, work: Coroutine[Any, Any, T]) -> T:
+async def abort_on_new_leader(connections: ChannelPool, address: str, work: Coroutine[Any, Any, T]) -> T:
     """Wait for the answer of the node at `address`, but not if another node leads by then.
 
     Args:
@@ -33,7 +33,7 @@ async def unless_replaced(connections: ChannelPool, address: str, work: Coroutin
         NodeUnreachable: another node leads. The address book has the new leader.
     """
     answer = asyncio.create_task(work)
-    replaced = asyncio.create_task(until_replaced(connections, address))
+    replaced = asyncio.create_task(wait_for_new_leader(connections, address))
     try:
         await asyncio.wait((answer, replaced), return_when=asyncio.FIRST_COMPLETED)
         if answer.done():
@@ -46,7 +46,7 @@ async def unless_replaced(connections: ChannelPool, address: str, work: Coroutin
     )
 
 
-async def until_replaced(
+async def wait_for_new_leader(
     connections: ChannelPool,
     address: str,
     report: Callable[[errors.Unavailable | None], None] = lambda _: None,
@@ -57,7 +57,7 @@ async def until_replaced(
         report: called every `limits.ELECTION_S` seconds with None while a node knows the leader, and otherwise with
             the reason why no leader is known.
     """
-    await asyncio.sleep(timeouts.ASK_OTHER_S)
+    await asyncio.sleep(timeouts.LEADER_WATCH_DELAY_S)
     nodes = connections.nodes
     tries = Failover(connections, prefer="follower", avoid={address: 1}, pause=ExponentialBackoff(*_PAUSES_S))
     while True:
@@ -79,7 +79,7 @@ async def until_replaced(
         except errors.RaftdError as error:
             # Other errors show that the node answers. It may have an old version, which lacks this request.
             report(error if isinstance(error, errors.Unavailable) else None)
-            await tries.failed(error)
+            await tries.on_failure(error)
 
 
 async def _leaders(

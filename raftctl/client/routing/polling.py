@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from raftctl.client import errors
 
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 LEAST_S = 1.0
 
 
@@ -32,11 +32,13 @@ class Poller:
             self._deadline_s = time.monotonic() + self._default_s
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """The timeout for the next request, in seconds. It is never so short that a healthy node cannot answer."""
         return max(LEAST_S, self._deadline_s - time.monotonic())
 
-    async def until(self, lacks: Callable[[], Awaitable[str]], *, pause_s: float = POLL_S) -> None:
+    async def until(
+        self, lacks: Callable[[], Awaitable[str]], *, interval_s: float = POLL_INTERVAL_S
+    ) -> None:
         """Call `lacks` until it returns an empty text. Otherwise it says what is missing: ``n4 is catching up``.
 
         If it raises `Unavailable`, the message of this error is what is missing.
@@ -54,4 +56,4 @@ class Poller:
             if time.monotonic() >= self._deadline_s:
                 raise errors.WaitTimedOut(f"timed out: {missing}", "run the same command again")
             self.progress(missing)
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(interval_s)

@@ -65,8 +65,10 @@ class ClusterProbe:
             leads = info.role == "leader" or (info.leader_address or address) not in known
             if request is not None and leads:
                 try:
-                    answer = await self._router.ask(address, lambda s: s.scheduler.Status, request, timeout_s)
-                    self.status = wire.status(answer)
+                    answer = await self._router.call_node(
+                        address, lambda s: s.scheduler.Status, request, timeout_s
+                    )
+                    self.status = wire.decode_status(answer)
                 except errors.Unavailable as error:
                     self.problem = error
 
@@ -77,15 +79,17 @@ class ClusterProbe:
         self._worker_names |= {name: name for name in names}
         await self.ask(names)
 
-    async def ask_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+    async def query_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
         """`ask` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
         await self.ask([one for one in self._nodes.addresses if one not in self.asked], request, timeout_s)
 
-    async def ask_named_leader(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
+    async def query_reported_leader(
+        self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0
+    ) -> None:
         """`ask` the leader that the nodes have named, if it was not asked yet."""
         for info in self.infos.values():
             self._nodes.learn(info.leader or "", info.leader_address or "")
-        await self.ask_new(request, timeout_s)
+        await self.query_new(request, timeout_s)
 
     async def _info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
@@ -96,11 +100,11 @@ class ClusterProbe:
         asked = self._nodes.best if worker else address
         try:
             request, asked_ms = admin.NodeInfoRequest(), now_ms()
-            answer = await self._router.ask(
+            answer = await self._router.call_node(
                 asked, lambda s: s.admin.NodeInfo, request, self._answer_s, worker
             )
             info = wire.NODE_INFO.from_message(answer)
-            self.clocks_ahead_ms[info.name] = -shift_between(asked_ms, answer.clock_ms, now_ms())
+            self.clocks_ahead_ms[info.name] = -clock_correction_ms(asked_ms, answer.clock_ms, now_ms())
             self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
         except errors.Unavailable:
             return None
@@ -114,18 +118,18 @@ class ClusterProbe:
 
         async def one(address: str) -> Status | None:
             try:
-                answer = await self._router.ask(
+                answer = await self._router.call_node(
                     address, lambda s: s.scheduler.Status, request, self._answer_s
                 )
             except errors.Unavailable:
                 return None
-            return wire.status(answer)
+            return wire.decode_status(answer)
 
         there = [address for address in self._nodes.addresses if address in self.asked - self.silent]
         answers = await asyncio.gather(*map(one, there))
         return [answer for answer in answers if answer is not None]
 
-    def silent_names(self) -> tuple[str, ...]:
+    def unreachable_names(self) -> tuple[str, ...]:
         """Return the names of the nodes that did not answer at any of their addresses."""
         names = {
             address: self._nodes.name_of(address) for address in self._nodes.addresses
@@ -134,16 +138,16 @@ class ClusterProbe:
         return tuple(name for name in silent if name not in self.infos)
 
 
-async def ask_all(router: Router, answer_s: float) -> ClusterProbe:
+async def probe_all(router: Router, answer_s: float) -> ClusterProbe:
     """Ask all known nodes for their `NodeInfo`. If one of them leads, remember it."""
     answers = ClusterProbe(router, answer_s)
-    await answers.ask_new()
-    if leader := leading(answers.infos.values()):
+    await answers.query_new()
+    if leader := find_leader(answers.infos.values()):
         router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
     return answers
 
 
-async def learn_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
+async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
     """Add the members that the first answering node knows to the address book. Return them; none if no node answers."""
     try:
         answer = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
@@ -151,10 +155,10 @@ async def learn_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
         return ()
     for member in answer.members:
         router.nodes.learn(member.name, member.address)
-    return wire.membership(answer, "", leads=False).members
+    return wire.decode_membership(answer, "", leads=False).members
 
 
-def leading(infos: Iterable[NodeInfo]) -> NodeInfo | None:
+def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
     """Return the leader; None if no node leads.
 
     If several nodes say that they lead, choose the one with the highest term. The others were replaced, and have not
@@ -163,7 +167,7 @@ def leading(infos: Iterable[NodeInfo]) -> NodeInfo | None:
     return max((info for info in infos if info.role == "leader"), key=lambda info: info.term, default=None)
 
 
-def shift_between(asked_ms: float, shown_ms: float, answered_ms: float) -> float:
+def clock_correction_ms(asked_ms: float, shown_ms: float, answered_ms: float) -> float:
     """Return how far to move the times of another clock, so that it shows a time between question and answer."""
     return min(max(shown_ms, asked_ms), answered_ms) - shown_ms
 

@@ -13,9 +13,9 @@ from grpc import aio
 
 from raftctl.client import errors
 from raftctl.client.routing import timeouts
-from raftctl.client.routing.channels import ChannelPool, Pick, Req, Res
+from raftctl.client.routing.channels import ChannelPool, Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
-from raftctl.client.routing.leader_watch import unless_replaced
+from raftctl.client.routing.leader_watch import abort_on_new_leader
 from raftctl.client.routing.rpc_errors import was_never_sent
 from raftd.pb.admin_pb2 import MembersRequest
 
@@ -35,16 +35,16 @@ class Router(ChannelPool):
 
     async def call(
         self,
-        pick: Pick[Req, Res],
+        pick: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float,
-        before_try: Callable[[Req], None] = lambda request: None,
+        before_send: Callable[[Req], None] = lambda request: None,
     ) -> Res:
         """Send a request that is safe to send twice.
 
         Args:
             timeout_s: when to give up, in seconds.
-            before_try: updates the request before each try.
+            before_send: updates the request before each try.
 
         Raises:
             RaftdError: a node has refused the request, and others would refuse it too. Or no node has answered within
@@ -54,23 +54,23 @@ class Router(ChannelPool):
         while True:
             try:
                 address = await tries.next()
-                before_try(request)
-                asking = self.ask(address, pick, request, min(tries.left_s, tries.answer_s))
-                response = await unless_replaced(self, address, asking)
-                if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_EVERY_S:
-                    await self.refresh_members(address, tries.left_s)
+                before_send(request)
+                asking = self.call_node(address, pick, request, min(tries.remaining_s, tries.rpc_s))
+                response = await abort_on_new_leader(self, address, asking)
+                if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_INTERVAL_S:
+                    await self.refresh_members(address, tries.remaining_s)
                 return response
             except errors.Unavailable as error:
-                await tries.failed(error)
+                await tries.on_failure(error)
 
-    async def call_once(self, pick: Pick[Req, Res], request: Req, timeout_s: float, look: str) -> Res:
+    async def call_once(self, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str) -> Res:
         """Send a request that is not safe to send twice.
 
         Repeat the request only if it is certain that the last try had no effect. Otherwise the repetition could undo
         what somebody else has changed in the meantime.
 
         Args:
-            look: the command that shows whether the request took effect, for `OutcomeUnknown`.
+            hint: the command that shows whether the request took effect, for `OutcomeUnknown`.
 
         Raises:
             OutcomeUnknown: the node was lost after it got the request, or reported that the outcome is unknown.
@@ -82,23 +82,23 @@ class Router(ChannelPool):
                 address = await tries.next()
                 # A node that hangs must not get the request: it could execute it much later, when the caller has given
                 # up.
-                await self.reach(address, min(tries.left_s, tries.probe_s), timeouts.TRUSTED_S)
+                await self.reach(address, min(tries.remaining_s, tries.probe_s), timeouts.PROBE_TTL_S)
             except errors.Unavailable as error:
-                await tries.failed(error)
+                await tries.on_failure(error)
                 continue
             # A repetition may begin just before the timeout. If it got no answer, its outcome would be unknown.
-            least_s = 0.0 if tries.error is None else timeouts.LAST_TRY_S
+            least_s = 0.0 if tries.error is None else timeouts.MIN_RETRY_S
             try:
-                return await self.ask(address, pick, request, max(tries.left_s, least_s))
+                return await self.call_node(address, pick, request, max(tries.remaining_s, least_s))
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
                 lost = isinstance(error, errors.NodeUnreachable)
                 if lost and was_never_sent(error):  # for example, the node was restarted with a new key
-                    await tries.failed(error)
+                    await tries.on_failure(error)
                     continue
                 why = f"{self.nodes.name_of(address)} was lost: " if lost else ""
-                raise errors.OutcomeUnknown(f"the outcome is unknown: {why}{error.message}", look) from error
+                raise errors.OutcomeUnknown(f"the outcome is unknown: {why}{error.message}", hint) from error
             except _HAD_NO_EFFECT as error:
-                await tries.failed(error)
+                await tries.on_failure(error)
 
     async def refresh_members(self, address: str, timeout_s: float) -> None:
         """Ask a node for the members of the cluster, and update the address book.

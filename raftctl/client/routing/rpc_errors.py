@@ -30,7 +30,7 @@ _RANKING = (
 )
 
 
-def error_of(error: aio.AioRpcError, address: str) -> errors.RaftdError:
+def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     """Return the typed error for a failed call.
 
     Its type depends on the error code that the node has sent. If there is none, it depends on the status of gRPC.
@@ -64,7 +64,7 @@ def was_never_sent(error: errors.RaftdError) -> bool:
     )
 
 
-def more_useful(before: errors.RaftdError | None, now: errors.RaftdError) -> errors.RaftdError:
+def select_error(before: errors.RaftdError | None, now: errors.RaftdError) -> errors.RaftdError:
     """Return the error that is more useful to report: one about the cluster rather than about one node."""
 
     def rank(error: errors.RaftdError) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from raftctl.client import errors
 from raftctl.client.routing import diagnosis
-from raftctl.client.routing.channels import Pick, Req, Res
+from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.router import Router
 
 
@@ -22,7 +22,7 @@ class Sender:
         self.router = router
         self.timeout_s = timeout_s
 
-    def limit_s(self, timeout_s: float | None) -> float:
+    def resolve_timeout(self, timeout_s: float | None) -> float:
         """Return `timeout_s`, or the client's timeout if it is None."""
         return self.timeout_s if timeout_s is None else timeout_s
 
@@ -32,27 +32,27 @@ class Sender:
 
     async def call(
         self,
-        pick: Pick[Req, Res],
+        pick: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float | None = None,
-        before_try: Callable[[Req], None] = lambda request: None,
+        before_send: Callable[[Req], None] = lambda request: None,
     ) -> Res:
         """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
         try:
-            return await self.router.call(pick, request, self.limit_s(timeout_s), before_try)
+            return await self.router.call(pick, request, self.resolve_timeout(timeout_s), before_send)
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
 
     async def call_once(
         self,
-        pick: Pick[Req, Res],
+        pick: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float | None = None,
-        look: str = "raftctl raft members",
+        hint: str = "raftctl raft members",
     ) -> Res:
         """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
         try:
-            return await self.router.call_once(pick, request, self.limit_s(timeout_s), look)
+            return await self.router.call_once(pick, request, self.resolve_timeout(timeout_s), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):
             raise  # these errors already say what has happened
         except errors.Unavailable as failure:

@@ -1,40 +1,40 @@
 """How long a client waits for a node, in seconds.
 
-Tests change these values, so use them as ``limits.SILENCE_S``, and do not import the names.
+Tests change these values, so use them as ``limits.STREAM_IDLE_S``, and do not import the names.
 """
 
-FIRST_PROBE_S = 0.25
-"""How long a node may take to show that it runs. `Tries` doubles this after each round, up to `LONGEST_TRY_S`."""
+INITIAL_PROBE_S = 0.25
+"""How long a node may take to show that it runs. `Tries` doubles this after each round, up to `MAX_RPC_S`."""
 
-FIRST_TRY_S = 2.0
+INITIAL_RPC_S = 2.0
 """How long a node may take to answer a request. `Tries` doubles this, too."""
 
-LONGEST_TRY_S = 30.0
+MAX_RPC_S = 30.0
 
-FIRST_PAUSE_S = 0.05
-"""The pause after all nodes have failed. `Tries` doubles it up to `LONGEST_PAUSE_S`."""
+INITIAL_BACKOFF_S = 0.05
+"""The pause after all nodes have failed. `Tries` doubles it up to `MAX_BACKOFF_S`."""
 
-LONGEST_PAUSE_S = 0.5
+MAX_BACKOFF_S = 0.5
 
-LAST_TRY_S = 1.0
+MIN_RETRY_S = 1.0
 """If a request that must not be executed twice is repeated, wait at least this long for the answer."""
 
-TRUSTED_S = 30.0
+PROBE_TTL_S = 30.0
 """Before a request that must not be sent twice, check that the node still answers if it has not for this long."""
 
-NODE_ANSWERS_S = 1.0
+CLUSTER_PROBE_S = 1.0
 """If all nodes are asked at the same time, a node is shown as silent after this long without an answer."""
 
-SILENCE_S = 2.0
+STREAM_IDLE_S = 2.0
 """If a node sends nothing on a stream for this long, check whether it is still useful."""
 
-ASK_OTHER_S = 0.3
+LEADER_WATCH_DELAY_S = 0.3
 """If a node has not answered after this time, ask another one who leads. Most requests are answered earlier."""
 
 ELECTION_S = 2.0
 """How long that other node may take to name a leader. Elections take less time."""
 
-REFRESH_EVERY_S = 5.0
+REFRESH_INTERVAL_S = 5.0
 """How often to ask for the members. Without this, the client would learn new ones only when the leader changes."""
 
 REFRESH_S = 1.0

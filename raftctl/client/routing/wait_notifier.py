@@ -17,7 +17,7 @@ from grpc import aio
 from raftctl.client import errors
 from raftctl.client.routing.channels import attempt_token
 from raftctl.client.routing.router import Router
-from raftctl.client.routing.rpc_errors import error_of
+from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftd.pb import scheduler_pb2 as pb
 
 # When all calls of a task have ended, wait this long before telling the node that the task does not wait any more. The
@@ -116,7 +116,7 @@ class WaitNotifier:
                 while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # no event exists
                     await asyncio.sleep(LINGER_S)
             except aio.AioRpcError as error:
-                found = error_of(error, self._address)
+                found = from_rpc_error(error, self._address)
                 if not isinstance(found, errors.Unavailable | errors.Unauthenticated | errors.StaleToken):
                     self.refusal = found
                     self._on_refused(found)

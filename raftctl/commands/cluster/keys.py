@@ -56,7 +56,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
         return f"the old key is still accepted{waiting}"
 
     with progress(options) as show:
-        await Poller(options.timeout_s(TIMEOUT_S), show).until(lacks, pause_s=PAUSE_S)
+        await Poller(options.timeout_s(TIMEOUT_S), show).until(lacks, interval_s=PAUSE_S)
     # The removed machine may have added a member or an invitation before the end, so show all of them.
     members = {one.name: one.address for one in (await client.admin.members()).members}
     invitations = await client.admin.invitations()  # several can have the same name

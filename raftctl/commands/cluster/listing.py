@@ -7,7 +7,7 @@ from raftctl import views
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing.probe import leading
+from raftctl.client.routing.probe import find_leader
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
@@ -106,7 +106,7 @@ async def _list_row(name: str) -> dict[str, Any]:
 async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
     record = directory.require()
     await Launcher(directory).look()
-    options, leader = record.options, leading((await client.admin.node_infos()).values())
+    options, leader = record.options, find_leader((await client.admin.node_infos()).values())
     return {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,

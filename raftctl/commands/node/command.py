@@ -8,7 +8,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import Unavailable
-from raftctl.client.reads.cluster_view import LEADER_S, ClusterView
+from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, resolve_node
 from raftctl.commands.node import eligibility, logs, members, processes
 from raftctl.commands.node.names import Node
@@ -56,7 +56,7 @@ async def _look(
     directory = ClusterDirectory(options.cluster_name()) if options.address is None else None
     try:
         view = await client.cluster_view(
-            timeout_s=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout_s=options.timeout_s(LEADER_S)
+            timeout_s=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S)
         )
     except Unavailable:
         if directory is None:

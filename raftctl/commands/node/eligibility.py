@@ -218,7 +218,7 @@ async def _until_empty(
         before = text
         return text
 
-    await Poller(timeout_s).until(lacks, pause_s=DRAIN_POLL_S)
+    await Poller(timeout_s).until(lacks, interval_s=DRAIN_POLL_S)
 
 
 def _report(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:

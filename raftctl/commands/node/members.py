@@ -239,10 +239,10 @@ async def remove(
 
 async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, name: str) -> None:
     """Lock out a worker, and say how to withdraw its invitation."""
-    invitations = await client.admin.invitations(timeout_s=wait.left_s)
+    invitations = await client.admin.invitations(timeout_s=wait.remaining_s)
     invitation = next((one.name for one in invitations if name in one.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that has never registered
-        await client.admin.forget_node(name, force=True, timeout_s=wait.left_s)
+        await client.admin.forget_node(name, force=True, timeout_s=wait.remaining_s)
     output.notify(
         options,
         f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "

@@ -11,7 +11,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
-from raftctl.client.reads.cluster_view import LEADER_S
+from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details
 from raftctl.commands.status.live import watch_status
@@ -47,7 +47,7 @@ async def status(
         await watch_status(options, client, stale=stale)
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
-    look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_S))
+    look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S))
     view = await (wait_for_repairs(look) if check else look())
     name, details = client.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:

@@ -66,7 +66,7 @@ async def events(
         if follow and ends:
             await printer.show_changes(last + 1, 0)
         return
-    answer_s = options.timeout_s(timeouts.NODE_ANSWERS_S)
+    answer_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
         first = await anext(updates)
         warn_about_gaps(options, first, first.events)

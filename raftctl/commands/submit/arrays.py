@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterable, Sequence
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.blobs.files import matching_paths
+from raftctl.client.blobs.files import glob_paths
 from raftctl.client.models import ArrayRange
-from raftctl.client.placeholders import used_in, validate_braces
+from raftctl.client.placeholders import find_placeholders, validate_braces
 from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.option_values import parse_array, read_input
 from raftctl.commands.submit.task_options import TaskOptions
@@ -110,7 +110,7 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
 def _expand_glob(name: str, pattern: str) -> list[str]:
     """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
     is_pattern = glob.has_magic(pattern) and "\0" not in pattern
-    found = matching_paths(os.path.expanduser(pattern)) if is_pattern else []
+    found = glob_paths(os.path.expanduser(pattern)) if is_pattern else []
     if "*" in pattern and not found:
         raise UsageError(
             f"--each {name}: no file matches {pattern!r}",
@@ -169,12 +169,12 @@ def _check_placeholders(
     """
     elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
     for option, given in elsewhere.items():
-        if place := next(iter(used_in(given or (), names)), None):
+        if place := next(iter(find_placeholders(given or (), names)), None):
             raise UsageError(
                 f"{place} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
             )
-    used = {name for name, _ in used_in(texts, names).values()}
+    used = {name for name, _ in find_placeholders(texts, names).values()}
     if used.intersection(columns):
         used.update(columns)
     if unused := [f"{{{name}}}" for name in names if name not in used]:

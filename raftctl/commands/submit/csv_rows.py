@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raftctl import views
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.placeholders import MAX_KIND_CHARS, used_in
+from raftctl.client.placeholders import MAX_KIND_CHARS, find_placeholders
 from raftctl.commands.submit.option_values import read_input
 from raftctl.errors import UsageError
 
@@ -37,7 +37,7 @@ def read_table(
     first = min(rows)
     header = _parse_header([cell.strip() for cell in rows.pop(first)])
     names = tuple(name for name in header if name is not None)
-    used = {name for name, _ in used_in(texts, (*names, *others)).values() if name in names}
+    used = {name for name, _ in find_placeholders(texts, (*names, *others)).values() if name in names}
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
     if all(map(str.isdecimal, used)):
         raise UsageError(

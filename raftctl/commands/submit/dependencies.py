@@ -61,11 +61,11 @@ class DependencyResolver:
         for end in (first, *others):
             with contextlib.suppress(UnknownName):
                 return [one.newest + text[end:] for one in await self._lookup(text[:end], only_newest=True)]
-        raise selectors.unknown(text[:first])
+        raise selectors.unknown_name_error(text[:first])
 
     async def _lookup(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
         if (key := (word, only_newest)) not in self._cache:
-            self._cache[key] = await selectors.find(self._client, [word])
+            self._cache[key] = await selectors.resolve(self._client, [word])
             warn_ambiguous(self._options, self._cache[key], only_newest=only_newest)
         return self._cache[key]
 

@@ -28,12 +28,12 @@ from raftctl.client.blobs.files import (
     PROJECT,
     STDIN,
     check_pattern,
-    input_names,
     list_special_files,
+    resolve_inputs,
 )
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
-from raftctl.client.placeholders import fill, refuse_escape, used_in
+from raftctl.client.placeholders import fill, find_placeholders, reject_path_traversal
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
@@ -67,11 +67,11 @@ async def attach_files(
     _check_file_options(submission, task_options)
     local, returned = await _split_inputs(earlier, task_options.inputs or ())
     submission = replace(submission, inputs=tuple(returned))
-    names = input_names(local, submission.array)
+    names = resolve_inputs(local, submission.array)
     sent = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=sent)), files={})
     if submission.kind == "shell":
-        directory = client._surroundings.directory_of(replace(submission, files=sent))
+        directory = client._surroundings.resolve_cwd(replace(submission, files=sent))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
         _warn_shared_redirect(options, submission, directory)
         if not directory and task_options.project is None:
@@ -110,7 +110,7 @@ def _check_file_options(submission: Submission, options: TaskOptions) -> None:
         ("--stdout", options.stdout),
         ("--stderr", options.stderr),
     ):
-        refuse_escape(option, path, submission.array)
+        reject_path_traversal(option, path, submission.array)
     if options.into:
         _check_writable("--into", _expand_template(options.into, submission))
     if options.project is not None and submission.kind != "shell":
@@ -154,7 +154,7 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
     writers: dict[str, int] = {}
     for word in re.findall(_REDIRECTION, line):
         target = os.path.expandvars(re.sub(r"""['"\\]""", "", word))
-        if "$" in target or not used_in([target], submission.array.names):
+        if "$" in target or not find_placeholders([target], submission.array.names):
             continue
         for position, given in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, given))

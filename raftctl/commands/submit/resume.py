@@ -32,8 +32,8 @@ from raftctl.client.models import (
     TaskState,
     Value,
 )
-from raftctl.client.placeholders import fill, from_utf8, used_in
-from raftctl.client.program.runtime_env import surroundings_digest
+from raftctl.client.placeholders import fill, find_placeholders, from_utf8
+from raftctl.client.program.runtime_env import runtime_env_digest
 from raftctl.client.reads import selectors
 from raftctl.commands.submit.send import RESUME_ID_PREFIX, prepare_for_wait, print_ids, send
 from raftctl.commands.submit.shell_values import build_comparable_argv
@@ -95,7 +95,7 @@ class Comparison:
             submission.stdout,
             submission.stderr,
         )
-        self._used = {name for name, _ in used_in(texts, array.names if array else ()).values()}
+        self._used = {name for name, _ in find_placeholders(texts, array.names if array else ()).values()}
         wanted: dict[object, list[int | None]] = {}
         for index in array.indexes if array else (None,):
             wanted.setdefault(self._key(index, self._values(index)), []).append(index)
@@ -205,10 +205,10 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
             )
     jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
     partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
-    directory = client._surroundings.directory_of(submission)
+    directory = client._surroundings.resolve_cwd(submission)
     lost = dict.fromkeys(await _find_lost_results(client, earlier), "has a lost result or file")
     lost |= _find_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
-    return Comparison(submission, line, earlier, partners, lost, surroundings_digest(submission, directory))
+    return Comparison(submission, line, earlier, partners, lost, runtime_env_digest(submission, directory))
 
 
 def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
@@ -365,7 +365,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, f
     newest = (originals or found.earlier)[-1]
     last.save_submission(client.place, newest.task_id, newest.request_id)
     wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
-    latest = selectors.id_of(await selectors.newest(client, name, newest.owner) or newest)
+    latest = selectors.get_id(await selectors.find_newest(client, name, newest.owner) or newest)
     meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
     work = {
         task.task_id: (

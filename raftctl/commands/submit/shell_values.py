@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl.client.models import ArrayRange, Value
-from raftctl.client.placeholders import MODIFIERS, fill, placeholder_regex, used_in
+from raftctl.client.placeholders import MODIFIERS, fill, find_placeholders, placeholder_regex
 from raftctl.errors import UsageError
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
@@ -72,7 +72,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     }
     words = _build_argv(line, variables)
     # The node replaces each placeholder that is left. The name of a column can be chosen to match a reference.
-    if left := used_in(words[-1:], array.names).keys() - (texts.keys() - variables.keys()):
+    if left := find_placeholders(words[-1:], array.names).keys() - (texts.keys() - variables.keys()):
         raise UsageError(f"{min(left)} cannot be put into this command line", "give the value another name")
     return words
 
@@ -80,7 +80,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
 def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
     """Return the values of each placeholder of a command line. One number stands for all indexes."""
     values = {one.name: one.values for one in array.parameters}
-    used = used_in([line], array.names)
+    used = find_placeholders([line], array.names)
     return {one: [*map(MODIFIERS[part], values.get(name, ["0"]))] for one, (name, part) in used.items()}
 
 
@@ -112,7 +112,7 @@ def build_comparable_argv(line: str, array: ArrayRange | None, earlier: Sequence
 
 def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
     """Return the variable for each placeholder of a command line."""
-    used = used_in([line], array.names if array is not None else ())
+    used = find_placeholders([line], array.names if array is not None else ())
     return {one: f"RAFTCTL_VALUE_{number}" for number, one in enumerate(used, 1)}
 
 
@@ -125,7 +125,7 @@ def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
 
 def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> str:
     """Return a command line for people, with the values of one task in quotes where they need any."""
-    used = used_in([line], tuple(value.name for value in values))
+    used = find_placeholders([line], tuple(value.name for value in values))
     texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
     if index is None or all(shlex.quote(text) == text for text in texts.values()):
         return fill(line, index, values)

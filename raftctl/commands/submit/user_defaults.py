@@ -34,6 +34,6 @@ class UserDefaults:
 
     def _replace_if_valid(self, submission: Submission, **change: object) -> Submission:
         with suppress(InvalidRequest):
-            self._client._surroundings.directory_of(changed := replace(submission, **change))
+            self._client._surroundings.resolve_cwd(changed := replace(submission, **change))
             return changed
         return submission

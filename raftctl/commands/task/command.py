@@ -18,7 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import JobNotFound, Rejected, TaskFailed
 from raftctl.client.models import Accepted, Affected, TaskState, now_ms
 from raftctl.client.reads import selectors
-from raftctl.client.wire import refuse_hidden, refuse_schedule
+from raftctl.client.wire import reject_hidden, reject_schedule
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused
 from raftctl.commands.task.listing import (
     DEFAULT_LIMIT,
@@ -132,7 +132,7 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    ended = await wait_for_selectors(options, client, await selectors.find(client, ids, runs=True))
+    ended = await wait_for_selectors(options, client, await selectors.resolve(client, ids, runs=True))
     await emit_tasks(options, client, ended)
     exit_if_failed(ended)
 
@@ -164,9 +164,9 @@ async def result(
     ids = await resolve_newest(options, client, ids, runs=True)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
-    refuse_hidden(*tasks)
+    reject_hidden(*tasks)
     for task in tasks:
-        refuse_schedule(task)
+        reject_schedule(task)
         if not task.state.terminal:
             raise CliError(
                 f"{task.task_id} has no result yet: it is {task.state}", f"raftctl wait {task.task_id}"

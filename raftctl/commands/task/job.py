@@ -100,15 +100,15 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
       raftctl job wait last --timeout 1h
     """
     found = []
-    for one in await selectors.find(client, ids, runs=True, about_jobs=True):
+    for one in await selectors.resolve(client, ids, runs=True, prefer_jobs=True):
         found += (
             [one]
             if one.name
-            else await selectors.find(client, await resolve_ids(client, one.ids, IdKind.JOBS))
+            else await selectors.resolve(client, await resolve_ids(client, one.ids, IdKind.JOBS))
         )
     ended = await wait_for_selectors(options, client, found)
     if options.for_scripts or options.quiet:
-        await _emit_details(options, client, list(map(selectors.id_of, ended)), ended)
+        await _emit_details(options, client, list(map(selectors.get_id, ended)), ended)
     exit_if_failed(ended)
 
 
@@ -121,5 +121,5 @@ async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job cancel last
     """
-    replies = await selectors.cancel(client, ids, lambda found: client.cancel(*found), about_jobs=True)
+    replies = await selectors.cancel(client, ids, lambda found: client.cancel(*found), prefer_jobs=True)
     show_cancelled(options, [reply for of_word in replies for reply in of_word])

@@ -73,20 +73,20 @@ class Downloader:
         """Raise what `save` would raise for the names in a record. The files in a directory are known only later."""
         destination = self._resolve_destination(task)
         for name in task.output_files:
-            if destination.path_of(name) and not name.endswith("/"):
+            if destination.resolve_path(name) and not name.endswith("/"):
                 self._claim_path(task, destination.directory, name)
 
     async def save(self, task: Task) -> list[Path]:
         """Write the files of a task that has succeeded, and return their paths."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
-        destination.keeps_edits = task.task_id in self.done
+        destination.preserve_edits = task.task_id in self.done
         paths = await self._client.download_files(task, destination, check=claim)
         self._preserved_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
             output.notify(self._options, f"note: {text}; to get that, delete the file and repeat the command")
-        if left_out := destination.left_out:
+        if left_out := destination.skipped:
             text = f"{task.task_id} has returned {sanitize(min(left_out))}, which --out does not name"
             if task.task_id not in self.earlier:
                 raise CliError(text)

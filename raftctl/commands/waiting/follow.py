@@ -15,8 +15,8 @@ from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
-from raftctl.client.reads.task_output import Seen
-from raftctl.client.wire import refuse_hidden
+from raftctl.client.reads.task_output import OutputCursor
+from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import LogWriter, last_lines
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
@@ -150,7 +150,7 @@ async def follow_tasks(
         if len(task_ids) > 1:
             output.notify(options, f"==> {task_id} <==")
         async with watch_task(options, client, task_id) as watch:
-            refuse_hidden(watch.task)
+            reject_hidden(watch.task)
             if attempt:
                 await _follow_attempt(options, client, watch, attempt, tail, Printer(None))
             else:
@@ -272,11 +272,11 @@ async def _print_attempt(
     printer: Printer,
 ) -> None:
     """Print the output of an attempt until it has ended. Reconnect if the stream is lost."""
-    task_id, seen, transcript = watch.task.task_id, Seen(), printer.transcript
+    task_id, seen, transcript = watch.task.task_id, OutputCursor(), printer.transcript
     if tail is not None:
         with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
             existing = [chunk async for chunk in client.logs(task_id, attempt=number)]
-            for chunk in last_lines([one for chunk in existing if (one := seen.fresh(chunk))], tail):
+            for chunk in last_lines([one for chunk in existing if (one := seen.advance(chunk))], tail):
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
     consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
@@ -302,7 +302,7 @@ async def _print_attempt(
             async with aclosing(logs) as chunks:
                 async for chunk in chunks:
                     lost_at_s = None
-                    if (fresh := seen.fresh(chunk)) is not None:
+                    if (fresh := seen.advance(chunk)) is not None:
                         await printer.write(fresh)
         except (errors.LogsGone, errors.Unavailable) as error:
             missing = error.message  # perhaps the attempt has not begun yet

@@ -18,9 +18,9 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
-from raftctl.client.reads.selectors import last_run
-from raftctl.client.reads.task_output import stdout_in_record
-from raftctl.client.wire import refuse_hidden
+from raftctl.client.reads.selectors import last_run_id
+from raftctl.client.reads.task_output import inline_stdout
+from raftctl.client.wire import reject_hidden
 from raftctl.commands.waiting.bulk_read import read_each
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import warn_evicted
@@ -77,7 +77,7 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
     # A stale read, because output can be read while the cluster has no leader.
     async for task in client.tasks(task_ids=[one for one in ids if not is_job(one)], stale=True):
         if task.schedule is not None:
-            runs[task.task_id] = last_run(task)
+            runs[task.task_id] = last_run_id(task)
     return list(dict.fromkeys(runs.get(one, one) for one in ids))
 
 
@@ -149,7 +149,7 @@ async def print_outputs(
             warn_evicted(await client.job(ident))
         else:
             tasks = [await client.task(ident)]
-        refuse_hidden(*tasks)
+        reject_hidden(*tasks)
         reasons = Counter[tuple[TaskState, str]]()
         wanted = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
         shown = [task for task in wanted if not _is_repeated(task, reasons)]
@@ -188,7 +188,7 @@ def _print_task(
         Whether all of its stdout was printed.
     """
     if isinstance(found, RaftdError):
-        stdout = None if attempt or tail is not None else stdout_in_record(task)
+        stdout = None if attempt or tail is not None else inline_stdout(task)
         stdout = b"" if OutputStream.STDOUT in skipped else stdout
         is_complete = stdout is not None
         missing = "stderr" if is_complete else "output"

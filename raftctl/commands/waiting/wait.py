@@ -46,9 +46,9 @@ async def wait_for_selectors(
     for meant in found:
         if meant.name:
             await _warn_older_failure(options, client, meant)
-    awaited = selectors.Awaited(client, found)
+    awaited = selectors.WaitSet(client, found)
     ended = {
-        selectors.id_of(one): one
+        selectors.get_id(one): one
         for one in await wait_for(options, client, await awaited.next(), more=awaited.next)
     }
     return [ended[ident] for ident in awaited.counted]

@@ -86,7 +86,7 @@ def test_a_job_that_the_newest_continues_does_not_count(shell: Shell, cluster: T
 def test_a_wait_notes_an_older_failure_and_a_high_age(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selectors, "OLD_MS", -60_000)
+    monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)
     submit(shell, "", "")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")

@@ -145,14 +145,14 @@ async def test_the_last_try_of_a_change_has_time_for_its_answer(
 ) -> None:
     """If a try timed out just because it began late, the error would say that the outcome is unknown."""
     limits_s: list[float] = []
-    ask = channel.Router.ask
+    ask = channel.Router.call_node
 
     async def noting(router: channel.Router, address: str, pick: Any, request: Any, timeout_s: float) -> Any:
         if type(request).__name__ == "TransferLeadershipRequest":
             limits_s.append(timeout_s)
         return await ask(router, address, pick, request, 30.0)
 
-    monkeypatch.setattr(channel.Router, "ask", noting)
+    monkeypatch.setattr(channel.Router, "call_node", noting)
     cluster.no_leader()
     async with client_of(cluster) as client:
         with pytest.raises(errors.NoLeader):

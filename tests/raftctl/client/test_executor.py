@@ -252,7 +252,7 @@ def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
 def test_the_files_of_a_project_are_kept_while_the_executor_exists(
     cluster: ThreadedCluster, slots: Functions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_S", 0.01)
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
     with RaftExecutor(cluster=cluster.endpoints, project=tmp_path) as executor:
         assert executor.submit(square, 2).result(DEADLINE_S) == 4

@@ -37,7 +37,7 @@ def own(fn: Callable[..., Any]) -> Callable[..., Any]:
 
 @pytest.fixture(autouse=True)
 def _forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pickling._Memory, "last", None)
+    monkeypatch.setattr(pickling._FunctionCache, "last", None)
 
 
 @pytest.fixture

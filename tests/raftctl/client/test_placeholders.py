@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.wire import submission_to_wire
+from raftctl.client.wire import encode_submission
 
 ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 
@@ -104,41 +104,41 @@ def forms_of(command: str) -> list[list[str]]:
 def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: str) -> None:
     for args in forms_of(command):
         with pytest.raises(InvalidRequest):
-            submission_to_wire(Submission("shell", args, array=ARRAY))
-        assert submission_to_wire(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
-        assert submission_to_wire(Submission("shell", args)).args == args, "only arrays have placeholders"
+            encode_submission(Submission("shell", args, array=ARRAY))
+        assert encode_submission(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
+        assert encode_submission(Submission("shell", args)).args == args, "only arrays have placeholders"
 
 
 @pytest.mark.parametrize("command", OTHER_SYNTAX)
 def test_other_syntax_passes_but_does_not_hide_an_unknown_placeholder(command: str) -> None:
     for args in forms_of(command):
-        assert submission_to_wire(Submission("shell", args, array=ARRAY)).args == args
+        assert encode_submission(Submission("shell", args, array=ARRAY)).args == args
         with pytest.raises(InvalidRequest, match=r"\{sample\}"):
-            submission_to_wire(Submission("shell", [*args, "{sample}"], array=ARRAY))
+            encode_submission(Submission("shell", [*args, "{sample}"], array=ARRAY))
 
 
 @pytest.mark.parametrize("field", ["outputs", "inputs", "stdout", "stderr", "name"])
 def test_every_field_with_placeholders_is_validated(field: str) -> None:
     fields: dict[str, Any] = {field: "t1:{sample}"}
     with pytest.raises(InvalidRequest) as raised:
-        submission_to_wire(Submission("shell", ["true"], array=ARRAY, **fields))
+        encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
     assert "{depth}" in raised.value.try_
     assert "--literal-braces" in raised.value.try_
 
 
 def test_a_part_needs_a_value() -> None:
     named = ArrayRange.each({"file": ["a.txt"]})
-    assert submission_to_wire(Submission("shell", ("{file.}",), array=named)).args == ["{file.}"]
+    assert encode_submission(Submission("shell", ("{file.}",), array=named)).args == ["{file.}"]
     with pytest.raises(InvalidRequest):
-        submission_to_wire(Submission("shell", ("{file}", "{.}"), array=named))
+        encode_submission(Submission("shell", ("{file}", "{.}"), array=named))
 
 
 @pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
 def test_separators_of_gnu_parallel_need_parallel(separator: str) -> None:
     for args in forms_of(f"./parallel.sh --parallel {separator} parallel b"):
         with pytest.raises(InvalidRequest, match=":::"):
-            submission_to_wire(Submission("shell", args))
-        submission_to_wire(Submission("shell", args, literal_braces=True))
+            encode_submission(Submission("shell", args))
+        encode_submission(Submission("shell", args, literal_braces=True))
     for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
         for args in forms_of(command % separator):
-            submission_to_wire(Submission("shell", args))
+            encode_submission(Submission("shell", args))

@@ -22,9 +22,9 @@ from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.errors import ClientClosed
 from raftctl.client.process import identity
 from raftctl.client.program import runtime_env
-from raftctl.client.program.main_program import Main
-from raftctl.client.program.modules import Program
-from raftctl.client.program.runtime_env import ProgramSurroundings, SentSurroundings
+from raftctl.client.program.main_program import MainTracker
+from raftctl.client.program.modules import ModuleTracker
+from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
 from tests.raftctl.conftest import client_of
@@ -37,12 +37,12 @@ from tests.support.threads import BLOCKED_S, races
 DEADLINE_S = 20
 
 
-def capture(state_dir: Path) -> SentSurroundings:
+def capture(state_dir: Path) -> PackedEnv:
     """Return the runtime environment that a new client of a local cluster sends with a call."""
-    return ProgramSurroundings(state_dir, "").sent()
+    return RuntimeEnv(state_dir, "").pack()
 
 
-def decode(sent: SentSurroundings) -> Surroundings:
+def decode(sent: PackedEnv) -> Surroundings:
     return decoded(sent.env[SURROUNDINGS_VARIABLE], sent.blobs[sent.files[SURROUNDINGS]])
 
 
@@ -64,8 +64,8 @@ def test_concurrent_first_calls_both_send_the_main_program(
     main = ModuleType("__main__")
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
-    for race in races(Main.refresh):
-        monkeypatch.setattr(runtime_env, "MAIN", Main())
+    for race in races(MainTracker.refresh):
+        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())
         for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(sent).main
             assert program is not None
@@ -76,8 +76,8 @@ def test_concurrent_first_calls_both_send_the_main_program(
 def test_concurrent_first_calls_both_send_the_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for race in races(Program.refresh):
-        monkeypatch.setattr(runtime_env, "PROGRAM", Program())
+    for race in races(ModuleTracker.refresh):
+        monkeypatch.setattr(runtime_env, "MODULE_TRACKER", ModuleTracker())
         for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             assert __file__ in decode(sent).sources
 

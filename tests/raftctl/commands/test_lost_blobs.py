@@ -138,19 +138,19 @@ async def test_a_lost_environment_is_sent_again(cluster: ThreadedCluster) -> Non
 async def test_uploads_are_renewed_until_they_are_submitted(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_S", 0.01)
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     async with AsyncClient(cluster.endpoints) as client:
         files = await client.upload_files("data.bin")
         await eventually(lambda: cluster.asked("BlobRecord") >= 3, DEADLINE_S, "renewals")
         await client.submit(Submission("noop", files=files))
-        assert client._calls.uploads._renewing is not None
-        await eventually(client._calls.uploads._renewing.done, DEADLINE_S, "the renewals end")
+        assert client._calls.uploads._renewal_task is not None
+        await eventually(client._calls.uploads._renewal_task.done, DEADLINE_S, "the renewals end")
 
 
 async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_S", 0.01)
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
 
     def is_renewed() -> bool:
         return any(one.blob.digest == DIGEST for one in cluster.requests("BlobRecord"))

@@ -77,8 +77,10 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
 ) -> None:
     """If all nodes are cut off from each other, `heal` is suggested."""
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
-    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 20.0)
-    monkeypatch.setattr(timeouts, "ASK_OTHER_S", 20.0)  # otherwise the client would learn the other members
+    monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 20.0)
+    monkeypatch.setattr(
+        timeouts, "LEADER_WATCH_DELAY_S", 20.0
+    )  # otherwise the client would learn the other members
     cluster.no_leader()
     cluster.nodes["n2"].lie("NodeInfo", cuts=[{"from_node": "n1", "to_node": "n2"}])
     for words in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
@@ -111,8 +113,10 @@ def test_an_error_from_one_node_says_that_only_it_was_asked(
     tmp_path: Path,
 ) -> None:
     # Wait longer than usual for answers: on a busy machine, an answer can take more than a second.
-    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 20.0)
-    monkeypatch.setattr(timeouts, "ASK_OTHER_S", 20.0)  # otherwise the client would learn the other members
+    monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 20.0)
+    monkeypatch.setattr(
+        timeouts, "LEADER_WATCH_DELAY_S", 20.0
+    )  # otherwise the client would learn the other members
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", cluster.write_join_file(tmp_path / "n1.join"))
     cluster.no_leader()
     address = cluster.nodes["n2"].address

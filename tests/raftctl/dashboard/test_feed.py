@@ -205,7 +205,7 @@ async def test_pages_continue_when_the_follower_seems_cut_off(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
-    monkeypatch.setattr(timeouts, "SILENCE_S", 0.3)
+    monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.3)
     cluster.nodes["n2"].lie("Watch", changes=[pb.Change(change="leader")], next_index=0)
     async with feed_of(cluster) as (_, open_page):
         [task_id] = submit(cluster, 1)

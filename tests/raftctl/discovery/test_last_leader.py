@@ -22,7 +22,7 @@ def asked_by(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
 @pytest.fixture(autouse=True)
 def _no_second_opinion(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, a client would ask another node whether the slow leader was replaced."""
-    monkeypatch.setattr("raftctl.client.routing.timeouts.ASK_OTHER_S", 3_600.0)
+    monkeypatch.setattr("raftctl.client.routing.timeouts.LEADER_WATCH_DELAY_S", 3_600.0)
 
 
 @pytest.mark.cluster(3)

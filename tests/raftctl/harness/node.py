@@ -14,7 +14,7 @@ from functools import cache, partial
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.routing.channels import ChannelPool, Pick, Req, Res
+from raftctl.client.routing.channels import ChannelPool, Req, Res, UnaryRpc
 from raftd.app.components import FatalHandler
 from raftd.app.member_server import MemberServer
 from raftd.app.worker_server import WorkerServer
@@ -41,12 +41,12 @@ _registry = cache(registry.load)
 @contextmanager
 def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
     """Let these nodes and their clients behave in the same way on a busy machine, until the block ends."""
-    ask = ChannelPool.ask
+    ask = ChannelPool.call_node
 
     async def ask_patiently(
         self: ChannelPool,
         address: str,
-        pick: Pick[Req, Res],
+        pick: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float,
         worker: str = "",
@@ -59,7 +59,7 @@ def ignoring_load(nodes: Mapping[str, Node]) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         # A test that gives up after a short timeout would sometimes not get the answer of a node that works.
-        patch.setattr(ChannelPool, "ask", ask_patiently)
+        patch.setattr(ChannelPool, "call_node", ask_patiently)
         # A leader would step down if a write takes long, or if the process stalls during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)

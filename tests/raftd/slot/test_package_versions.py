@@ -21,12 +21,12 @@ PROGRAM = """
 import sys
 sys.path.append(sys.argv[1])
 from raftctl import RaftExecutor
-from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftd.tasks.surroundings import read
 from pathlib import Path
 
-def show(surroundings=ProgramSurroundings(None, "").with_options(send_modules=False)):
-    sent = surroundings.sent()
+def show(surroundings=RuntimeEnv(None, "").with_options(send_modules=False)):
+    sent = surroundings.pack()
     [(digest, blob)] = sent.blobs.items()
     Path(digest).write_bytes(blob)
     names = {name for name, _ in read(sent.env, digest, Path).packages.values()}

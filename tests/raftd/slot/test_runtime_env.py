@@ -110,10 +110,10 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
     def look() -> tuple[Any, dict[str, bytes]]:
         import version  # type: ignore[import-not-found]  # a module of the program
 
-        from raftctl.client.program.modules import PROGRAM
+        from raftctl.client.program.modules import MODULE_TRACKER
 
-        PROGRAM.refresh()
-        return version.TEXT, PROGRAM.sources()
+        MODULE_TRACKER.refresh()
+        return version.TEXT, MODULE_TRACKER.sources()
 
     file = str(tmp_path / "version.py")
     (tmp_path / "version.py").write_text("TEXT = 'new'")

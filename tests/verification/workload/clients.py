@@ -21,7 +21,7 @@ from raftctl import AsyncClient, RaftExecutor
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.errors import NotFound, RaftdError, RequestIdConflict, Unavailable
-from raftctl.client.routing.rpc_errors import error_of
+from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.scheduler_pb2 import GetRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
@@ -289,8 +289,8 @@ class Client:
                 GetRequest(task_id=task_id), timeout=CALL_S, metadata=signed
             )
         except aio.AioRpcError as error:
-            raise error_of(error, address) from error
-        return wire.task(answer.task)
+            raise from_rpc_error(error, address) from error
+        return wire.decode_task(answer.task)
 
     async def _read_job(self, client: AsyncClient, requests: Sequence[Request]) -> None:
         if not requests:

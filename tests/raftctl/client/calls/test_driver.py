@@ -25,7 +25,7 @@ from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import encode_submission, new_request_id
 from raftctl.client.models import Submission
-from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftctl.client.sync_client import Client
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import scheduler_pb2 as pb
@@ -104,7 +104,7 @@ def test_if_the_program_cannot_be_described_each_future_says_why(
     def refuse(_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(ProgramSurroundings, "sent", refuse)
+    monkeypatch.setattr(RuntimeEnv, "sent", refuse)
     for future in client.map(abs, range(2)):
         with pytest.raises(OSError, match="the disk is full"):
             future.result(DEADLINE_S)

@@ -18,7 +18,7 @@ from raftctl.client.calls.requests import (
 )
 from raftctl.client.errors import PayloadTooLarge
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.program.runtime_env import ProgramSurroundings
+from raftctl.client.program.runtime_env import RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
 
 ARRAY = Submission("noop", array=ArrayRange(0, 9_999))
@@ -45,7 +45,7 @@ def check(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
 @TOO_MUCH
 def test_a_long_list_is_split_into_batches(submission: Submission, count: int) -> None:
     found = [*split_batches([submission] * count)]
-    check([[wire.submission_to_wire(one) for one in batch] for batch in found], count)
+    check([[wire.encode_submission(one) for one in batch] for batch in found], count)
 
 
 def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
@@ -61,14 +61,14 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
 def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
     """A node would close the connection, on which other submissions wait for answers."""
     large = Submission("noop", payload=bytes(MAX_SUBMISSION_BYTES))
-    messages, invalid, _ = encode_submissions([Submission("noop"), large], ProgramSurroundings(None, ""))
+    messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnv(None, ""))
     assert [len(one.payload) for one in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)
 
 
 def test_blobs_in_arguments_are_kept_until_the_task_has_ended() -> None:
     digest = "ab" * 32
-    message = wire.submission_to_wire(Submission("render-tile", ("7", f"blob:{digest}", "blob:short")))
+    message = wire.encode_submission(Submission("render-tile", ("7", f"blob:{digest}", "blob:short")))
     assert dict(message.files) == {f"blob:{digest}": digest}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.program.main_program import Main
+from raftctl.client.program.main_program import MainTracker
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def define(variables: dict[str, Any], code: str) -> None:
 
 
 def test_new_names_are_noticed_and_functions_that_replace_others(variables: dict[str, Any]) -> None:
-    main = Main()
+    main = MainTracker()
     define(variables, "RATE = 3\ndef helper(): return RATE")
     first = main.refresh()
     assert first.definitions.keys() == {"RATE", "helper"}
@@ -49,7 +49,7 @@ def test_only_small_values_are_sent_and_no_names_of_a_notebook(variables: dict[s
     variables.update(RATE=3, table=[0.5] * 100_000, text="x" * 1_000_000, odd=Odd())
     variables["nested"] = {"rows": [[0] * 1000 for _ in range(1000)]}
     with open(__file__) as variables["file"]:  # cloudpickle would send its content
-        assert Main().refresh().definitions.keys() == {"RATE"}
+        assert MainTracker().refresh().definitions.keys() == {"RATE"}
 
 
 SHOW = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions.get('own'))"

@@ -38,7 +38,7 @@ def test_changes_are_noticed() -> None:
 
 def test_the_umask_is_found_without_the_files_of_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_STATUS", "/nowhere")
-    monkeypatch.setattr(module, "_open_status", {})
+    monkeypatch.setattr(module, "_status_fds", {})
     os.umask(0o026)
     assert process_limits().umask == 0o026
 

@@ -17,8 +17,8 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.program import modules as program_module
 from raftctl.client.program import runtime_env as surroundings_module
-from raftctl.client.program.modules import Program
-from raftctl.client.program.runtime_env import ProgramSurroundings, file_system
+from raftctl.client.program.modules import ModuleTracker
+from raftctl.client.program.runtime_env import RuntimeEnv, file_system_type
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.pb import scheduler_pb2 as pb
@@ -31,9 +31,7 @@ from tests.raftd.tasks.runtime_env import decoded
 DEADLINE_S = 20
 
 
-def add_to(
-    surroundings: ProgramSurroundings, message: pb.Submission, submission: Submission
-) -> Mapping[str, bytes]:
+def add_to(surroundings: RuntimeEnv, message: pb.Submission, submission: Submission) -> Mapping[str, bytes]:
     """Add the surroundings of one task to its message. Return the blobs to store, or raise the error."""
     blobs, failed = surroundings.add_to_all({0: message}, [submission])
     for error in failed.values():
@@ -44,7 +42,7 @@ def add_to(
 def sent(kind: str = "shell", **fields: Any) -> Surroundings | None:
     """Return what a task on another machine gets from this process; None if there is nothing to send."""
     message = pb.Submission()
-    blobs = add_to(ProgramSurroundings(None, ""), message, Submission(kind, **fields))
+    blobs = add_to(RuntimeEnv(None, ""), message, Submission(kind, **fields))
     if not blobs:
         return None
     blob = blobs[message.files[SURROUNDINGS]]
@@ -84,24 +82,24 @@ def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
     for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
         directory.mkdir(parents=True)
         monkeypatch.chdir(directory)
-        surroundings = ProgramSurroundings(state, "c", options)
-        stored = surroundings.sent()
+        surroundings = RuntimeEnv(state, "c", options)
+        stored = surroundings.pack()
         found = decoded(stored.env[SURROUNDINGS_VARIABLE], stored.blobs[stored.files[SURROUNDINGS]])
         assert found.is_local
         assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
         assert found.cwd_required is is_required
         directory.rmdir()
         with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
-            surroundings.sent()
+            surroundings.pack()
         assert "--cwd private" in raised.value.try_
-    assert ProgramSurroundings(None, "").sent().env, "other machines have other directories anyway"
+    assert RuntimeEnv(None, "").pack().env, "other machines have other directories anyway"
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     tmp_path: Path, is_local: bool
 ) -> None:
-    surroundings = ProgramSurroundings(tmp_path if is_local else None, "c")
+    surroundings = RuntimeEnv(tmp_path if is_local else None, "c")
     message = pb.Submission()
     for kind in ("noop", "own"):
         assert not add_to(surroundings, message, Submission(kind))
@@ -135,7 +133,7 @@ def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_
     with pytest.raises(InvalidRequest, match=r"runs in its own directory, not in /"):
         sent(cwd="/", files={"data": "0" * 64})
     status = tmp_path.stat()
-    own = file_system(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
+    own = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
     monkeypatch.chdir(tmp_path)
     for shared, directory in (((), ""), ((own,), str(tmp_path))):
         monkeypatch.setattr(surroundings_module, "_NETWORK_FILE_SYSTEMS", shared)
@@ -151,7 +149,7 @@ def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_
         "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw",
         "95 22 0:52 /u /shared rw shared:9 master:1 - nfs4 nas:/home rw,vers=4.2",
     )
-    assert [file_system(mounts, os.makedev(*one)) for one in ((8, 1), (0, 52), (0, 1))] == [
+    assert [file_system_type(mounts, os.makedev(*one)) for one in ((8, 1), (0, 52), (0, 1))] == [
         "ext4",
         "nfs4",
         "",
@@ -168,7 +166,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"# {name}")
     # Use a new object, because the old one remembers the modules that earlier tests have sent.
-    monkeypatch.setattr("raftctl.client.program.runtime_env.PROGRAM", Program())
+    monkeypatch.setattr("raftctl.client.program.runtime_env.MODULE_TRACKER", ModuleTracker())
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     yield tmp_path
@@ -177,7 +175,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
             del sys.modules[name]
 
 
-def contents(program: Program) -> dict[str, str]:
+def contents(program: ModuleTracker) -> dict[str, str]:
     """Return what the program sends, without the modules from elsewhere that other tests have imported."""
     program.refresh()
     files = msgpack.decode(program.modules()[1], type=dict[bytes, bytes])
@@ -193,7 +191,7 @@ def contents(program: Program) -> dict[str, str]:
 
 
 def test_a_module_that_is_edited_before_its_import_is_sent_again(directory: Path) -> None:
-    program = Program()
+    program = ModuleTracker()
     contents(program)
     (directory / "helper.py").write_text("# changed")
     importlib.import_module("helper")
@@ -205,7 +203,7 @@ def test_a_module_that_is_edited_before_its_import_is_sent_again(directory: Path
 
 
 def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:
-    program = Program()
+    program = ModuleTracker()
     names = {"helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt"}
     assert contents(program) == {name: f"# {name}" for name in names}
 
@@ -227,17 +225,17 @@ def test_a_program_can_come_from_the_standard_input(directory: Path, monkeypatch
     main = ModuleType("__main__")
     main.__file__ = "<stdin>"
     monkeypatch.setitem(sys.modules, "__main__", main)
-    assert "helper.py" in contents(Program())
+    assert "helper.py" in contents(ModuleTracker())
 
 
 def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(program_module, "LIMIT_BYTES", 10)
-    surroundings = ProgramSurroundings(None, "")
+    monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
+    surroundings = RuntimeEnv(None, "")
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="the modules of this program") as raised:
-            surroundings.sent()
+            surroundings.pack()
         assert "--project ." in raised.value.try_
-    assert SURROUNDINGS in surroundings.with_options(send_modules=False).sent().files
+    assert SURROUNDINGS in surroundings.with_options(send_modules=False).pack().files
 
 
 def test_calls_share_the_blobs_with_their_surroundings(

@@ -12,7 +12,7 @@ from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
-from raftctl.client.routing.probe import shift_between
+from raftctl.client.routing.probe import clock_correction_ms
 from raftd.pb import admin_pb2 as pb
 from tests.raftctl.conftest import client_of
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -26,7 +26,7 @@ from tests.support import eventually
     ids=["between", "with the question", "with the answer", "slow clock", "fast clock"],
 )
 def test_a_clock_is_moved_only_if_it_differs(shown_ms: float, shift_ms: float) -> None:
-    assert shift_between(100, shown_ms, 110) == shift_ms
+    assert clock_correction_ms(100, shown_ms, 110) == shift_ms
 
 
 @pytest.mark.cluster(3)
@@ -56,8 +56,8 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
 async def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_watch, "RECONNECT_PAUSE_S", 0.02)
-    monkeypatch.setattr(raft_watch, "COLLECT_S", 0.01)
+    monkeypatch.setattr(raft_watch, "RECONNECT_DELAY_S", 0.02)
+    monkeypatch.setattr(raft_watch, "BATCH_WINDOW_S", 0.01)
     seen: list[RaftEvent] = []
     silent: list[str] = []
 

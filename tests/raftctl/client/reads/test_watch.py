@@ -38,7 +38,7 @@ async def test_a_watch_continues_on_another_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
-    monkeypatch.setattr(timeouts, "SILENCE_S", 60.0)
+    monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 60.0)
     async with client_of(cluster) as client:
         seen: list[WatchBatch] = []
         take = seen.append
@@ -269,7 +269,7 @@ async def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is cut off still answers the client, but cannot reach the node that has the output."""
-    monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")

@@ -19,7 +19,7 @@ def router() -> Router:
     """Return a router with three nodes that seem to run."""
     made = Router(Endpoints(tuple(("", address) for address in ADDRESSES), "", CERTIFICATES))
     for address in ADDRESSES:
-        made.nodes.note_answer(address)
+        made.nodes.record_success(address)
     return made
 
 
@@ -40,7 +40,7 @@ async def fail(tries: Failover, *failures: errors.RaftdError) -> list[str]:
     tried = []
     for failure in failures:
         tried.append(await tries.next())
-        await tries.failed(failure)
+        await tries.on_failure(failure)
     return tried
 
 
@@ -48,10 +48,10 @@ async def test_pauses_and_time_limits_grow_with_each_round(router: Router, pause
     """The clients of a cluster that is down must not keep their machines busy, and slow nodes must get their time."""
     tries = Failover(router)
     assert await fail(tries, *[errors.NoLeader("no")] * 24) == ADDRESSES * 8
-    assert tries.probe_s == tries.answer_s == timeouts.LONGEST_TRY_S
+    assert tries.probe_s == tries.rpc_s == timeouts.MAX_RPC_S
     assert len(pauses_s) == 8
-    assert pauses_s[0] <= timeouts.FIRST_PAUSE_S
-    assert timeouts.LONGEST_PAUSE_S / 2 <= pauses_s[-1] <= timeouts.LONGEST_PAUSE_S
+    assert pauses_s[0] <= timeouts.INITIAL_BACKOFF_S
+    assert timeouts.MAX_BACKOFF_S / 2 <= pauses_s[-1] <= timeouts.MAX_BACKOFF_S
 
 
 async def test_the_most_useful_error_is_raised_after_the_last_round(

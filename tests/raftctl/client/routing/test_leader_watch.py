@@ -46,7 +46,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     # The test would time out if the client waited for the silent leader.
-    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     async with client_of(cluster, timeout_s=60.0) as client:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
@@ -61,7 +61,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 async def test_a_slow_leader_gets_each_request_only_once(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 60.0)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
     async with client_of(cluster, timeout_s=60.0) as client:
@@ -79,7 +79,7 @@ async def test_clients_that_wait_send_nothing(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
-    monkeypatch.setattr(timeouts, "SILENCE_S", 0.02)
+    monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.02)
     silent_count = 0
 
     def check(self: WaitNotifier) -> None:

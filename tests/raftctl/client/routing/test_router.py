@@ -18,7 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.models import Accepted, Submission
 from raftctl.client.routing import diagnosis, timeouts
-from raftctl.client.routing.rpc_errors import more_useful
+from raftctl.client.routing.rpc_errors import select_error
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import HANDLER_FAILED, ExitCode
@@ -106,7 +106,7 @@ async def test_a_long_lived_client_learns_new_members(
         assert sum(asked(cluster, "Members").values()) == 0, (
             "a client with one request does not ask for the members"
         )
-        monkeypatch.setattr(timeouts, "REFRESH_EVERY_S", 0.0)
+        monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
         await request(client)
         monkeypatch.undo()
         await request(client)
@@ -135,7 +135,7 @@ async def test_a_client_that_only_makes_calls_learns_new_members(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
-    monkeypatch.setattr(timeouts, "ASK_OTHER_S", 0.0)
+    monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.0)
     first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
     async with AsyncClient(first) as client:
         first_call = client.call(len, "abc")
@@ -163,7 +163,7 @@ async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Thre
 
 @pytest.mark.cluster(3)
 async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeouts, "REFRESH_EVERY_S", 0.0)
+    monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
     async with client_of(cluster) as client:
         cluster.stop("n3")
         assert (await client.cluster_view()).silent == ("n3",)
@@ -186,12 +186,14 @@ async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Thre
 async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "FIRST_TRY_S", 0.2)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
     cluster.nodes["n1"].hangs.add("Cancel")
     async with client_of(cluster) as client:
         await request(client)
         count = cluster.nodes["n1"].calls["Cancel"]
-        monkeypatch.setattr(timeouts, "FIRST_TRY_S", 60.0)  # so that n2 cannot be too slow on a busy machine
+        monkeypatch.setattr(
+            timeouts, "INITIAL_RPC_S", 60.0
+        )  # so that n2 cannot be too slow on a busy machine
         await request(client)
         assert cluster.nodes["n1"].calls["Cancel"] == count > 0, "nodes that did not answer are asked last"
 
@@ -208,7 +210,7 @@ async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_hea
     """
     cluster.lead("n2")
     # If the node has answered before, the client tries it once more, because it may only be slow.
-    async with client_of(cluster, timeout_s=timeouts.FIRST_TRY_S * (2 if was_heard else 1)) as client:
+    async with client_of(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_heard else 1)) as client:
         if was_heard:
             assert (await client.admin.node_info("n1")).name == "n1"
         cluster.pause("n1")
@@ -470,10 +472,10 @@ def test_each_error_code_keeps_its_exit_code() -> None:
 
 def test_the_most_useful_failure_is_reported() -> None:
     silent, leaderless, torn = errors.NodeUnreachable("a"), errors.NoLeader("b"), errors.NoQuorum("c")
-    assert more_useful(silent, leaderless) is leaderless
-    assert more_useful(leaderless, silent) is leaderless
-    assert more_useful(leaderless, torn) is torn
-    assert more_useful(torn, leaderless) is torn
+    assert select_error(silent, leaderless) is leaderless
+    assert select_error(leaderless, silent) is leaderless
+    assert select_error(leaderless, torn) is torn
+    assert select_error(torn, leaderless) is torn
 
 
 async def test_every_try_says_how_old_the_request_id_is_by_then(

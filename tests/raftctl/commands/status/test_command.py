@@ -147,7 +147,7 @@ def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCl
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the default timeouts endless, so that a test hangs if a command waits for them."""
     monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(timeouts, "NODE_ANSWERS_S", 3_600.0)
+    monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 3_600.0)
 
 
 @pytest.mark.usefixtures("endless")

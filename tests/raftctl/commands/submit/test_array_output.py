@@ -51,7 +51,7 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """The result of a program is the end of its stdout. If it has the full size, there may have been more."""
-    monkeypatch.setattr(task_output, "PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
     cluster.refuse("Logs", Failure("peer_unreachable"))
     running = started(shell, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.write("t1", b"x" * size)
