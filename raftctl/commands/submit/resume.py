@@ -10,8 +10,10 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from raftctl.base.identifiers import is_job, parse_id
@@ -56,130 +58,127 @@ _REUSABLE_STATES = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 
 _POLL_INTERVAL_S = 0.2
 
-Partners = Mapping[int | None, str]
 
-
-class Comparison:
-    """Which tasks of a submission exist already.
-
-    Args:
-        line: the command line in quotes that the user gave; empty if there is none.
-        earlier: the tasks with the name and the owner of the submission, oldest first.
-        partners: for each job of ``--after-each``, the ids of its tasks by index.
-        lost: for each earlier task whose result is gone, by id, a text that says so.
-        digest: the `Task.surroundings_digest` of the submission.
+class History(Struct, frozen=True):
+    """The cluster and file system state that `plan_resume` needs.
 
     Attributes:
-        done, awaited: the earlier tasks that have succeeded, and those that are on their way.
-        reused: both of these, with their indexes in the submission. If they are too many, only `awaited`.
-        indexes: the index in the submission for each of these tasks, by its id.
-        missing: the array indexes of the other tasks; None stands for a single task.
+        tasks: the prior tasks with the submission's name and owner, oldest first.
+        upstream: for each ``--after-each`` job, its task ids by array index.
+        lost: the reason that a task's results are unavailable, by task id.
+        env_digest: the `Task.surroundings_digest` that a reusable task must have.
     """
 
-    def __init__(
-        self,
-        submission: Submission,
-        line: str,
-        earlier: Sequence[Task],
-        partners: Mapping[str, Partners],
-        lost: Mapping[str, str],
-        digest: str,
-    ) -> None:
-        self._submission, self._line, self.earlier, self._partners = submission, line, earlier, partners
-        self._lost, self._digest = lost, digest
-        array = submission.array
-        texts = (
-            *submission.args,
-            *submission.outputs,
-            *submission.inputs,
-            submission.stdout,
-            submission.stderr,
-        )
-        self._used = {name for name, _ in find_placeholders(texts, array.names if array else ()).values()}
-        wanted: dict[object, list[int | None]] = {}
-        for index in array.indexes if array else (None,):
-            wanted.setdefault(self._key(index, self._values(index)), []).append(index)
-        self._difference = (
-            "the values differ" if earlier else "the cluster has no task of yours with this name"
-        )
-        found: list[Task] = []
-        self.indexes: dict[str, int | None] = {}
-        for task in (task for state in _REUSABLE_STATES for task in earlier if task.state is state):
-            indexes = wanted.get(self._key(task.array_index, task.values), [])
-            for index in indexes:  # a value can be there several times
-                if not (difference := self._compare(task, index)):
-                    found.append(task)
-                    self.indexes[task.task_id] = index
-                    indexes.remove(index)
-                    break
-                self._difference = f"{task.task_id} {difference}"
-        if earlier and not any(task.state in _REUSABLE_STATES for task in earlier):
-            self._difference = "all tasks with this name have failed or were cancelled"
-        self.done = [task for task in found if task.state.terminal]
-        self.awaited = [task for task in found if not task.state.terminal]
-        self.reused = [ReusedTask(parse_id(task_id), index) for task_id, index in self.indexes.items()]
-        if len(found) > MAX_REUSED:
-            del self.reused[: len(self.done)]
-        self.missing = sorted(
-            (index for left in wanted.values() for index in left), key=lambda index: index or 0
-        )
+    tasks: Sequence[Task]
+    upstream: Mapping[str, Mapping[int | None, str]]
+    lost: Mapping[str, str]
+    env_digest: str
 
-    def _values(self, index: int | None) -> tuple[Value, ...]:
-        return self._submission.array.values_at(index or 0) if self._submission.array else ()
 
-    def _key(self, index: int | None, values: Iterable[Value]) -> object:
-        """Return what an earlier task must have, too. A further value or row changes the indexes of the others."""
-        if self._submission.array is None or not self._submission.array.parameters:
+class ResumePlan(Struct, frozen=True):
+    """The tasks to reuse and to submit. An index of None denotes a task outside any array.
+
+    Attributes:
+        prior: all candidate tasks, oldest first.
+        succeeded, active: the matching tasks that already succeeded, and those still queued or running.
+        indexes: each matching task's index in the new submission, by task id.
+        missing: the indexes to submit.
+        mismatch: the explanation to show if nothing matches.
+    """
+
+    prior: Sequence[Task]
+    succeeded: Sequence[Task]
+    active: Sequence[Task]
+    indexes: Mapping[str, int | None]
+    missing: Sequence[int | None]
+    mismatch: str
+
+    @property
+    def reused(self) -> tuple[ReusedTask, ...]:
+        """The matches to link to the new job; only the active ones if there are more than `MAX_REUSED`."""
+        tasks = self.active if len(self.indexes) > MAX_REUSED else (*self.succeeded, *self.active)
+        return tuple(ReusedTask(parse_id(task.task_id), self.indexes[task.task_id]) for task in tasks)
+
+
+def plan_resume(submission: Submission, line: str, history: History) -> ResumePlan:
+    """Match a submission's tasks to prior ones. `line` is the user's quoted shell command, if any."""
+    array, prior = submission.array, history.tasks
+    paths = (*submission.outputs, *submission.inputs, submission.stdout, submission.stderr)
+    placeholders = find_placeholders((*submission.args, *paths), array.names if array else ())
+    used_names = {name for name, _ in placeholders.values()}
+
+    def match_key(index: int | None, values: Iterable[Value]) -> object:
+        # Match sweeps by value, because adding a value or row shifts the other indexes.
+        if array is None or not array.parameters:
             return index
-        return frozenset((value.name, value.text) for value in values if value.name in self._used)
+        return frozenset((value.name, value.text) for value in values if value.name in used_names)
 
-    def _compare(self, task: Task, index: int | None) -> str:
-        """Return how an earlier task differs from the new one with this index; empty if it does not."""
-        new, values = self._submission, self._values(index)
-
-        def filled(texts: Iterable[str]) -> tuple[str, ...]:
-            return tuple(fill(text, index, values) for text in texts)
-
-        args = build_comparable_argv(self._line, new.array, task.args) if self._line else new.args
-        if (task.kind, task.args) != (new.kind, filled(args)):
-            return f"has another command line: {shlex.join(task.args)}"
-        sources = [
-            self._partners.get(source, {}).get(index, source) + colon + pattern
-            for source, colon, pattern in (text.partition(":") for text in filled(new.inputs))
-        ]
-        had, has = (
-            _input_signature(task.files, task.inputs),
-            _input_signature(files_for(new.files.items(), index), sources),
-        )
-        if changed := had ^ has:
-            return f"has other --in files: {min(changed)[0]} differs"
-        if lacking := set(filled(new.outputs)) - {
-            fill(one, task.array_index, task.values) for one in task.outputs
-        }:
-            return f"does not keep --out {min(lacking)}"
-        if (task.stdout, task.stderr) != filled((new.stdout, new.stderr)):
-            return "has another --stdout or --stderr"
-        if task.surroundings_digest != self._digest:
-            is_here = _digest_directory(task.surroundings_digest) == _digest_directory(self._digest)
-            return "has another --env" if is_here else "has another directory"
-        return self._lost.get(task.task_id, "")
-
-    def summary(self) -> str:
-        """Return ``99 done, 21 to run``, and why nothing matches."""
-        awaited = f"{len(self.awaited)} on the way, " if self.awaited else ""
-        why = "" if self.done or self.awaited else f"; nothing matches: {sanitize(self._difference)}"
-        return f"{len(self.done)} done, {awaited}{len(self.missing)} to run{why}"
+    unmatched: dict[object, list[int | None]] = {}
+    for index in array.indexes if array else (None,):
+        unmatched.setdefault(match_key(index, array.values_at(index or 0) if array else ()), []).append(index)
+    candidates = [task for state in _REUSABLE_STATES for task in prior if task.state is state]
+    mismatch = "the values differ" if prior else "the cluster has no task of yours with this name"
+    if prior and not candidates:
+        mismatch = "all tasks with this name have failed or were cancelled"
+    matches: dict[str, int | None] = {}
+    for task in candidates:
+        indexes = unmatched.get(match_key(task.array_index, task.values), [])
+        for index in indexes:  # values may repeat
+            if not (difference := _diff_task(task, submission, index, line, history)):
+                matches[task.task_id] = index
+                indexes.remove(index)
+                break
+            mismatch = f"{task.task_id} {difference}"
+    succeeded = [task for task in candidates if task.task_id in matches and task.state.terminal]
+    active = [task for task in candidates if task.task_id in matches and not task.state.terminal]
+    missing = sorted(chain.from_iterable(unmatched.values()), key=lambda index: index or 0)
+    return ResumePlan(prior, succeeded, active, matches, missing, mismatch)
 
 
-def _digest_directory(digest: str) -> str:
+def _diff_task(task: Task, submission: Submission, index: int | None, line: str, history: History) -> str:
+    """Return why a prior task cannot be reused for `index`, or an empty string if it can."""
+    values = submission.array.values_at(index or 0) if submission.array else ()
+
+    def expand(templates: Iterable[str]) -> tuple[str, ...]:
+        return tuple(fill(template, index, values) for template in templates)
+
+    args = build_comparable_argv(line, submission.array, task.args) if line else submission.args
+    if (task.kind, task.args) != (submission.kind, expand(args)):
+        return f"has another command line: {shlex.join(task.args)}"
+    sources = [
+        history.upstream.get(source, {}).get(index, source) + colon + pattern
+        for source, colon, pattern in (text.partition(":") for text in expand(submission.inputs))
+    ]
+    inputs = _input_set(files_for(submission.files.items(), index), sources)
+    if changes := inputs ^ _input_set(task.files, task.inputs):
+        return f"has other --in files: {min(changes)[0]} differs"
+    prior_outputs = {fill(pattern, task.array_index, task.values) for pattern in task.outputs}
+    if missing := set(expand(submission.outputs)) - prior_outputs:
+        return f"does not keep --out {min(missing)}"
+    if (task.stdout, task.stderr) != expand((submission.stdout, submission.stderr)):
+        return "has another --stdout or --stderr"
+    if task.surroundings_digest != history.env_digest:
+        same_cwd = _cwd_digest(task.surroundings_digest) == _cwd_digest(history.env_digest)
+        return "has another --env" if same_cwd else "has another directory"
+    return history.lost.get(task.task_id, "")
+
+
+def format_plan(plan: ResumePlan) -> str:
+    """Summarize a plan as ``99 done, 21 to run``, with the reason if nothing matches."""
+    active = f"{len(plan.active)} on the way, " if plan.active else ""
+    reason = "" if plan.indexes else f"; nothing matches: {sanitize(plan.mismatch)}"
+    return f"{len(plan.succeeded)} done, {active}{len(plan.missing)} to run{reason}"
+
+
+def _cwd_digest(digest: str) -> str:
     return digest.partition(":")[0]
 
 
-def _input_signature(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
+def _input_set(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
     return {*input_files(files).items(), *((name, "") for name in of_tasks)}
 
 
-async def compare(client: AsyncClient, submission: Submission, line: str) -> Comparison:
+async def fetch_history(client: AsyncClient, submission: Submission) -> History:
     """Compare a submission with the caller's tasks that have its name. `line` is as in `Comparison`.
 
     Raises:
@@ -204,11 +203,11 @@ async def compare(client: AsyncClient, submission: Submission, line: str) -> Com
                 f"raftctl wait {job_id}",
             )
     jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
-    partners = {job_id: await _partners(client, job_id) for job_id in jobs if is_job(job_id)}
+    partners = {job_id: await _fetch_upstream(client, job_id) for job_id in jobs if is_job(job_id)}
     directory = client._surroundings.resolve_cwd(submission)
     lost = dict.fromkeys(await _find_lost_results(client, earlier), "has a lost result or file")
     lost |= _find_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
-    return Comparison(submission, line, earlier, partners, lost, runtime_env_digest(submission, directory))
+    return History(earlier, partners, lost, runtime_env_digest(submission, directory))
 
 
 def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
@@ -218,9 +217,7 @@ def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
     for task in reversed(tasks):
         if task.stdout in ("", os.devnull) or (task.state.terminal and not task.attempts):
             continue
-        writer = writers.setdefault(
-            Path(_digest_directory(task.surroundings_digest), task.stdout), task.task_id
-        )
+        writer = writers.setdefault(Path(_cwd_digest(task.surroundings_digest), task.stdout), task.task_id)
         if task.state is not TaskState.SUCCEEDED:
             continue
         path = Path(directory, from_utf8(task.stdout))
@@ -253,7 +250,7 @@ async def _count_unfinished(client: AsyncClient, job_id: str) -> int:
     return len([1 async for _ in client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING])])
 
 
-async def _partners(client: AsyncClient, job_id: str) -> Partners:
+async def _fetch_upstream(client: AsyncClient, job_id: str) -> dict[int | None, str]:
     """Return the tasks from which ``--after-each`` takes files, as the cluster would choose them now."""
     reused = await client.reused_tasks(job_id)
     tasks = [task async for task in client.tasks(task_ids=[*(await client.job(job_id)).task_ids, *reused])]
@@ -268,29 +265,26 @@ async def _partners(client: AsyncClient, job_id: str) -> Partners:
 
 async def _submit_missing(
     options: GlobalOptions, client: AsyncClient, submission: Submission, line: str
-) -> tuple[Comparison, Accepted | None]:
+) -> tuple[ResumePlan, Accepted | None]:
     """Submit the tasks that do not exist. Return what existed before, and the answer if any task was missing."""
     owner = (await client.whoami()).owner
-    found, repeats = await compare(client, submission, line), 0
+    found, repeats = plan_resume(submission, line, await fetch_history(client, submission)), 0
     while found.missing:
-        newest = [task.task_id for task in found.earlier[-1:]]
-        request_id = (
-            RESUME_ID_PREFIX
-            + sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()[:32]
-        )
+        newest = [task.task_id for task in found.prior[-1:]]
+        digest = sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()
         array = submission.array and replace(
-            submission.array.only(index or 0 for index in found.missing), reused=tuple(found.reused)
+            submission.array.only(index or 0 for index in found.missing), reused=found.reused
         )
         accepted: Accepted | None = None
         try:
-            missing = replace(submission, array=array, request_id=request_id)
+            missing = replace(submission, array=array, request_id=RESUME_ID_PREFIX + digest[:32])
             [accepted] = await send(options, client, missing, show_ids=False)
         except RequestIdConflict:
             pass  # another command was faster, and its tasks may not be all that this one needs
         if accepted is not None and not accepted.duplicate:
             return found, accepted
-        again = await compare(client, submission, line)
-        if [task.task_id for task in again.earlier[-1:]] == newest:
+        again = plan_resume(submission, line, await fetch_history(client, submission))
+        if [task.task_id for task in again.prior[-1:]] == newest:
             repeats += 1  # the cluster still knows the id, but its tasks were deleted
         elif accepted is not None:
             return found, accepted
@@ -313,10 +307,10 @@ async def resume(
     if downloads is not None:
         submission = prepare_for_wait(client, submission, follow=False)
     found, accepted = await _submit_missing(options, client, submission, line)
-    output.notify(options, found.summary())
+    output.notify(options, format_plan(found))
     if accepted is None:
         await _update_last(options, client, submission.name, found)
-    elif len(found.reused) < len(found.done) + len(found.awaited):
+    elif len(found.reused) < len(found.indexes):
         output.notify(
             options,
             f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done",
@@ -330,8 +324,8 @@ async def resume(
             warn_accepted(options, [accepted])
         await warn_unschedulable(options, client, submitted)
         return
-    downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.done}
-    task_ids = [task.task_id for task in found.awaited]
+    downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.succeeded}
+    task_ids = [task.task_id for task in found.active]
     async with task_group() as group:
         jobs = None
         if accepted is not None:
@@ -351,7 +345,7 @@ async def resume(
             else:
                 task_ids.append(accepted.task_id)
         others = group.create_task(_follow(options, client, task_ids, downloads))
-        for task in found.done:
+        for task in found.succeeded:
             await downloads.fetch(task)
     downloads.finish()
     tasks, incomplete = others.result()
@@ -359,22 +353,17 @@ async def resume(
     exit_if_failed([*tasks, *(jobs.result() if jobs else ())])
 
 
-async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, found: Comparison) -> None:
+async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, found: ResumePlan) -> None:
     """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
-    originals = [task for task in found.earlier if task.job_id or task.array_index is None]
-    newest = (originals or found.earlier)[-1]
+    originals = [task for task in found.prior if task.job_id or task.array_index is None]
+    newest = (originals or found.prior)[-1]
     last.save_submission(client.place, newest.task_id, newest.request_id)
     wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
     latest = selectors.get_id(await selectors.find_newest(client, name, newest.owner) or newest)
-    meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.earlier) <= MAX_REUSED else wanted
+    meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.prior) <= MAX_REUSED else wanted
     work = {
-        task.task_id: (
-            task.state,
-            task.args,
-            task.surroundings_digest,
-            _input_signature(task.files, task.inputs),
-        )
-        for task in found.earlier
+        task.task_id: (task.state, task.args, task.surroundings_digest, _input_set(task.files, task.inputs))
+        for task in found.prior
     }
     if [*map(work.get, meant)] != [*map(work.get, wanted)]:
         output.notify(

@@ -21,7 +21,7 @@ from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
-from raftctl.commands.submit.resume import compare, resume
+from raftctl.commands.submit.resume import fetch_history, format_plan, plan_resume, resume
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
@@ -144,8 +144,8 @@ async def run(
     downloads = Downloader(options, client, into, submission)
     line = program if looks_unsplit(program) else ""
     if resumes and dry_run:
-        found = await compare(client, submission, line)
-        notify(options, found.summary())
+        found = plan_resume(submission, line, await fetch_history(client, submission))
+        notify(options, format_plan(found))
         _print_commands(options, submission, line, found.missing)
     elif resumes:
         await resume(options, client, submission, line, None if detach else downloads)
