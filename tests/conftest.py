@@ -19,6 +19,21 @@ from tests.support.browser import find_chromium
 from tests.support.steady_loop import SteadyLoop
 from tests.verification.budget.figures import BUDGET_PYTHON
 
+# By default, pytest shows the operands of a failed assertion only in test modules and conftests.
+pytest.register_assert_rewrite(
+    "tests.raftd.backup.killed_cluster",
+    "tests.raftd.scheduler.planning.leader",
+    "tests.raftd.slot.assignments",
+    "tests.raftd.slot.small_node",
+    "tests.raftd.storage.stores",
+    "tests.support.doc_examples",
+    "tests.support.named_map",
+    "tests.support.process_cluster",
+    "tests.support.sdk_programs",
+    "tests.support.terminal",
+    "tests.verification.sim.shared_world",
+)
+
 # No deadlines, because a slow machine is not a failing test. In CI the examples are the same in every run;
 # scripts/nightly tries new ones each time.
 settings.register_profile(

@@ -14,9 +14,10 @@ from rich.style import Style
 from rich.terminal_theme import TerminalTheme
 from rich.text import Text
 
-from tests.e2e.conftest import ROOT, ProcessCluster, new_home
 from tests.e2e.live_screen import watching
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
 
 COLUMNS, ROWS = 92, 27
 FRAME_S = 0.5

@@ -9,9 +9,9 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from itertools import dropwhile
 
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
-from tests.support import wait_until
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support.terminal import Terminal
+from tests.support.waiting import wait_until
 
 _HOME = "\x1b[H"
 _ERASE_LINE = "\x1b[K"

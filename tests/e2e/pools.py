@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from raftctl import Client, RaftExecutor
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 CALLS = 40

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
-from tests.support import wait_until
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.main_path

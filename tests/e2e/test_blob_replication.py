@@ -13,10 +13,10 @@ import pytest
 from raftctl import Client
 from raftctl.client.errors import Unavailable
 from raftd.base.digests import digest_of
-from tests.e2e.conftest import ClusterFactory, ProcessCluster
-from tests.e2e.test_many_machines import FOUNDERS, PAGE, follow, typed
-from tests.support import wait_until
+from tests.support.deployment_guide import FOUNDERS, PAGE, documented_commands, follow
 from tests.support.hosts import network
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 SIZE_BYTES = 300_000
 
@@ -100,7 +100,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
 @pytest.mark.parametrize(("rate", "size_bytes"), [("2mbit", 4_000_000), ("100mbit", 200_000_000)])
 def test_files_cross_a_slow_link_once_for_each_copy(tmp_path: Path, rate: str, size_bytes: int) -> None:
     with network(*FOUNDERS, "w1", directory=tmp_path) as hosts:
-        settings, _ = follow(hosts, typed(PAGE, "Three machines"))
+        settings, _ = follow(hosts, documented_commands(PAGE, "Three machines"))
         m1, w1 = hosts["m1"], hosts["w1"]
         m1.run(f"{settings}; raftctl cluster invite workers --role worker; scp workers.join m1.join w1:")
         m1.run(f"{settings}; for name in m1 m2 m3; do raftctl node cordon $name; done")

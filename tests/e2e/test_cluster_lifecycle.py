@@ -16,8 +16,10 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
-from tests.e2e.conftest import ClusterFactory, ProcessCluster, lend, patient_cluster
-from tests.support import free_port, wait_until
+from tests.support.cluster_fixtures import lend
+from tests.support.ports import free_port
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, patient_cluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

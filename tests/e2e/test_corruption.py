@@ -9,9 +9,9 @@ from pathlib import Path
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.storage.snapshot_files import open_snapshots
-from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster
 from tests.e2e.writes import isolate_amid_writes
-from tests.support import wait_until
+from tests.support.process_cluster import PATIENT, ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 SECTOR_BYTES = 512
 

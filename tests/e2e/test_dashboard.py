@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,13 +14,13 @@ import pytest
 from raftctl.dashboard.recording import read_messages
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from tests.e2e.conftest import ProcessCluster, new_home
-from tests.support import wait_until
+from tests.e2e.dashboard import TIMEOUT_S, kill_on_exit, loaded_files
 from tests.support.browser import Page, browser, find_chromium
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.browser
 
-TIMEOUT_S = 60.0
 
 NUMBERS = (
     "[...document.querySelectorAll('#numbers div')].slice(0, 4)"
@@ -36,15 +35,6 @@ def three() -> Iterator[ProcessCluster]:
         made = ProcessCluster("test", home)
         made.run("cluster", "up", "-n", "3", "--slots", "2")
         yield made
-
-
-@contextmanager
-def killed_at_the_end(process: subprocess.Popen[str]) -> Iterator[None]:
-    """Kill a process also if a test fails. Otherwise the test would wait for it."""
-    try:
-        yield
-    finally:
-        process.kill()
 
 
 @contextmanager
@@ -77,7 +67,7 @@ def page_of(cluster: ProcessCluster) -> Iterator[Page]:
     with (
         noting_browser(cluster.home) as arguments,
         cluster.start("dashboard", "--port", "0", "--open") as server,
-        killed_at_the_end(server),
+        kill_on_exit(server),
         browser(program) as opened,
     ):
         assert server.stdout is not None
@@ -207,7 +197,7 @@ def recorded(path: Path) -> tuple[list[int], set[int]]:
 
 def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page: Page) -> None:
     path = three.home / "run.gz"
-    with three.start("record", str(path)) as recorder, killed_at_the_end(recorder):
+    with three.start("record", str(path)) as recorder, kill_on_exit(recorder):
         [before, *_] = wait_until(lambda: recorded(path)[0], TIMEOUT_S, "a state in the recording")
         task = int(three.submit("--name", "</script><b>", "noop").removeprefix("t"))
 
@@ -395,7 +385,7 @@ def test_buttons_that_would_be_refused_are_not_shown(
         three.run("--join-file", path, *waiting, "own")
     with (
         three.start("--join-file", path, "dashboard", "--port", "0") as server,
-        killed_at_the_end(server),
+        kill_on_exit(server),
         browser(program) as opened,
     ):
         assert server.stdout is not None
@@ -406,15 +396,6 @@ def test_buttons_that_would_be_refused_are_not_shown(
         assert [label.rpartition(" ")[0] for label in labels] == expected
         assert opened.errors == []
     three.run("cancel", "--all-owners")
-
-
-def loaded_files(page: Page) -> list[int]:
-    """Return the sizes of all files that belong to the page. Messages and details of tasks do not count."""
-    found = page.run(
-        "performance.getEntries().filter(one => one.encodedBodySize && /\\/(page\\/.*|#.*)?$/.test(one.name))"
-        ".map(one => one.encodedBodySize)"
-    )
-    return [int(size) for size in found]
 
 
 def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:

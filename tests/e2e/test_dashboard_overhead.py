@@ -19,9 +19,9 @@ import pytest
 
 from raftctl.dashboard.access import TOKEN_HEADER
 from scripts.lib.bench.processes import cpu_ms, descendants
-from tests.e2e.conftest import ProcessCluster, patient_cluster
-from tests.e2e.test_dashboard import TIMEOUT_S, killed_at_the_end, loaded_files
+from tests.e2e.dashboard import TIMEOUT_S, kill_on_exit, loaded_files
 from tests.support.browser import Page, browser, find_chromium
+from tests.support.process_cluster import ProcessCluster, patient_cluster
 
 pytestmark = [pytest.mark.check("page"), pytest.mark.browser, pytest.mark.nightly]
 
@@ -61,7 +61,7 @@ def opened() -> Iterator[Opened]:
     with (
         patient_cluster(5) as cluster,
         cluster.start("dashboard", "--port", "0") as server,
-        killed_at_the_end(server),
+        kill_on_exit(server),
     ):
         before = set(descendants(os.getpid()))
         with browser(program) as page:

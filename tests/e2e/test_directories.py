@@ -12,8 +12,16 @@ import pytest
 from raftctl import Client
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import Submission
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ClusterFactory, ProcessCluster, RunByHand, says
-from tests.support import free_port, put_back, wait_until
+from tests.support.host_faults import roll_back_directory
+from tests.support.ports import free_port
+from tests.support.process_cluster import (
+    COMMAND_TIMEOUT_S,
+    ClusterFactory,
+    ProcessCluster,
+    RunByHand,
+    wait_for_log,
+)
+from tests.support.waiting import wait_until
 
 
 def files(cluster: ProcessCluster, node: str) -> Path:
@@ -109,7 +117,7 @@ def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> 
     made.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
     made.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("latest"))
-    put_back(data.with_name("copy"), data)
+    roll_back_directory(data.with_name("copy"), data)
     made.run("node", "start", victim, code=None)  # any exit code: the node may end before it is ready
 
     def halted() -> bool:
@@ -119,7 +127,7 @@ def test_an_old_copy_of_a_data_directory_is_refused(cluster: ClusterFactory) -> 
     assert "is an old copy" in made.run("node", "logs", victim).stdout
     made.run("submit", "noop", "--wait")
 
-    put_back(data.with_name("latest"), data)
+    roll_back_directory(data.with_name("latest"), data)
     made.run("node", "start", victim)
     made.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
 
@@ -142,7 +150,7 @@ def test_an_old_copy_is_refused_by_a_node_that_was_restarted(
     made.run("node", "kill", behind)
     kept = made.submit("noop", "--wait")
     made.run("node", "kill", leader, victim)
-    put_back(data.with_name("copy"), data)
+    roll_back_directory(data.with_name("copy"), data)
     # Accept any exit code: the node on the copy may end before the command sees that it is ready.
     made.run("node", "start", behind, victim, code=None)
     wait_until(lambda: made.nodes()[victim]["process"] != "running", 30, "the node on the copy stops")
@@ -180,7 +188,7 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
     made.run("node", "stop", "n1")
     address = f"127.0.0.1:{free_port()}"
     by_hand(made, files(made, "n1"), tmp_path / "said", address)
-    says(tmp_path / "said", "serving on")
+    wait_for_log(tmp_path / "said", "serving on")
     with Client(made.endpoints(address)) as client:
         client.submit(Submission("noop"))
         wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client, Submission
-from tests.e2e.conftest import ClusterFactory
+from tests.support.process_cluster import ClusterFactory
 
 LIMIT = 200
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import is_alive
-from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
-from tests.support import wait_until
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
+from tests.support.waiting import wait_until
 
 
 def start_saving_task(made: ProcessCluster, directory: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 from raftctl import Client, RaftExecutor
 from raftctl.client.errors import InvalidArguments
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.e2e.conftest import ProcessCluster
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster
+from tests.support.waiting import wait_until
 
 
 class MissingOn:

@@ -13,8 +13,9 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster, says
-from tests.support import free_port, free_ports, wait_until
+from tests.support.ports import free_port, free_ports
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, wait_for_log
+from tests.support.waiting import wait_until
 
 Start = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
 
@@ -75,11 +76,11 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
     # Two members are a majority, but the first start waits for the third, also after a restart.
     start("n2")
     waiting, said = start("n1")
-    says(said, "blocked until all members are up: n3: ")
+    wait_for_log(said, "blocked until all members are up: n3: ")
     waiting.kill()
     waiting.wait(COMMAND_TIMEOUT_S)
     first, said = start("n1")
-    says(said, "blocked until all members are up: n3: ")
+    wait_for_log(said, "blocked until all members are up: n3: ")
     assert not stores()
     status = ("--join-file", "n1.join", "status")
     wait_until(
@@ -103,7 +104,7 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
         "raftctl node remove n1" in farm.run(*renew, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT).stderr
     )
     again, said = start("n1")
-    says(said, "incarnation 2) serving on")
+    wait_for_log(said, "incarnation 2) serving on")
     farm.run(*renew)
     keys = {read(farm.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
     assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [1]
@@ -142,7 +143,7 @@ def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Sta
 
     options = ("--name", "w1", "--listen", f"127.0.0.1:{free_port()}")
     worker, said = start("gpu", *options)
-    says(said, "incarnation 1) serving on")
+    wait_for_log(said, "incarnation 1) serving on")
     person = ("--join-file", "anna.join")
     wait_until(lambda: "w1" in farm.run(*person, "node", "list", "-o", "name").stdout, 60, "w1 has joined")
     # This also asks the worker. Members pass the question on, because persons send their tokens only to members.
@@ -166,5 +167,5 @@ def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Sta
     # With a new invitation, it keeps its store.
     farm.run(*member, "invite", "gpu", "--role", "worker", "--force")
     _, said = start("gpu", *options)
-    says(said, "serving on")
+    wait_for_log(said, "serving on")
     wait_until(lambda: "w1" in farm.run(*member[:2], "node", "list", "-o", "name").stdout, 60, "w1 is back")

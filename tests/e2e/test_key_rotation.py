@@ -9,12 +9,12 @@ import sys
 from raftctl import Client
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ClusterFactory
-from tests.support import wait_until
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
+from tests.support.waiting import wait_until
 
 ASKS_THE_CLUSTER = """
 import os, raftctl
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 with raftctl.Client(timeout_s=120) as client:
     wait_until(lambda: client.status() and os.path.exists("end"), 900, "the end of the test")
 """

@@ -15,9 +15,9 @@ import pytest
 from raftctl import Client, Submission
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import current_context
-from tests.e2e.conftest import ProcessCluster, new_home, shell
 from tests.raftd.tasks.example import install
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster, new_home, shell
+from tests.support.waiting import wait_until
 
 SETTINGS = """
 slot_nice = 0

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, find_by_marker, is_alive
-from tests.e2e.conftest import ProcessCluster, shell
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster, fencing_token, shell
+from tests.support.waiting import wait_until
 
 
 def says_its_process(directory: Path) -> tuple[str, ...]:
@@ -43,12 +43,6 @@ def slots_of(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
     return tuple(
         one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
     )
-
-
-def token(attempt: dict[str, Any]) -> tuple[int, int]:
-    """Return the fencing token: its epoch and counter."""
-    epoch, counter = map(int, attempt["fencing_token"].split("."))
-    return epoch, counter
 
 
 def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
@@ -83,7 +77,7 @@ def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
         one, other = attempts[task]
         assert (one["node"], one["outcome"]) == (nodes[task], "lost")
         assert (other["node"] in nodes.values(), other["outcome"]) == (False, last)
-        assert token(one) < token(other)
+        assert fencing_token(one) < fencing_token(other)
     five.run("node", "resume", *nodes.values())
     five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
 

@@ -8,9 +8,10 @@ from functools import partial
 import pytest
 from rich.cells import cell_len
 
-from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
 from tests.e2e.live_screen import LiveScreen, plain, watching
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -3,43 +3,18 @@
 import asyncio
 import re
 import shutil
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, says
-from tests.support import wait_until
+from tests.support import ROOT
 from tests.support.backups import Source
+from tests.support.deployment_guide import FOUNDERS, PAGE, documented_commands, follow
 from tests.support.hosts import Host, network
+from tests.support.process_cluster import wait_for_log
+from tests.support.waiting import wait_until
 
-PAGE = ROOT / "docs" / "many-machines.md"
 OPERATIONS = ROOT / "docs" / "operations.md"
-FOUNDERS = ("m1", "m2", "m3")
-
-SCP = 'scp() { to="${@: -1}"; cp "${@:1:$#-1}" "../${to%:}/"; }'
-"""The hosts run no SSH server, but the test sees their home directories as neighbours."""
-
-
-def typed(page: Path, section: str) -> Iterator[tuple[str, str]]:
-    """Yield the commands of a section, each with the name of the host on which the reader types it."""
-    text = page.read_text(encoding="utf-8").split(f"# {section}\n")[1].split("\n## ")[0]
-    for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-        for host, line in re.findall(r"^(\w+)\$ (.*)$", block, re.MULTILINE):
-            yield from ((name, line) for name in (FOUNDERS if host == "each" else (host,)))
-
-
-def follow(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
-    """Type the commands that start a cluster. Return the settings of the shell on m1, and the last output."""
-    settings, output = SCP, ""
-    for name, line in commands:
-        if line.startswith("export "):
-            settings += f"; {line}"
-        elif line.startswith("raftd "):
-            hosts[name].start(f"exec {line}")
-        else:
-            output = hosts[name].run(f"{settings}; {line}")
-    return settings, output
 
 
 def join(hosts: dict[str, Host], command: str, new: str) -> str:
@@ -57,18 +32,18 @@ def join(hosts: dict[str, Host], command: str, new: str) -> str:
 @pytest.mark.hosts
 def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None:
     with network(*FOUNDERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
-        settings, output = follow(hosts, typed(PAGE, "Three machines"))
+        settings, output = follow(hosts, documented_commands(PAGE, "Three machines"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
-        (add,) = [line for _, line in typed(PAGE, "More members") if "node add m4" in line]
+        (add,) = [line for _, line in documented_commands(PAGE, "More members") if "node add m4" in line]
         assert "voters: m1, m2, m3, m4" in join(hosts, f"{settings}; {add}", "m4")
 
         export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
-        *invite, (laptop, run) = typed(PAGE, "Invitations")
+        *invite, (laptop, run) = documented_commands(PAGE, "Invitations")
         follow(hosts, [export, *invite])
         assert re.search(r"^m[1234]$", hosts[laptop].run(run), re.MULTILINE)
 
-        *start, show = typed(PAGE, "Workers")
+        *start, show = documented_commands(PAGE, "Workers")
         follow(hosts, [export, *start])
         wait_until(lambda: "w1" in follow(hosts, [export, show])[1], 120, "the worker is listed")
 
@@ -76,9 +51,9 @@ def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None
 @pytest.mark.hosts
 def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> None:
     with network(*FOUNDERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
-        settings, _ = follow(hosts, typed(PAGE, "Three machines"))
+        settings, _ = follow(hosts, documented_commands(PAGE, "Three machines"))
         task_id = hosts["m1"].run(f"{settings}; raftctl submit -o name shell -- sleep 1").strip()
-        *replacements, last = (line for _, line in typed(OPERATIONS, "Move to other machines"))
+        *replacements, last = (line for _, line in documented_commands(OPERATIONS, "Move to other machines"))
         for line in replacements:
             join(hosts, line, line.split()[-1])
         hosts["m1"].run(last)
@@ -97,7 +72,7 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     (tmp_path / "hosts").mkdir()
     with network(*FOUNDERS, directory=tmp_path / "hosts") as hosts:
         task_id = asyncio.run(make_backup(hosts["m1"].home / "monday.backup"))
-        commands = list(typed(OPERATIONS, "On several machines"))
+        commands = list(documented_commands(OPERATIONS, "On several machines"))
         (_, start) = next(one for one in commands if one[1].startswith("raftd "))
         first = commands.index(("m1", start))
         follow(hosts, commands[:first])
@@ -105,7 +80,7 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
         # Two members are a majority, but they must not elect a leader while the third has no usable backup.
         for name in ("m1", "m2"):
             waiting = hosts[name].start(f"exec {start}")
-            says(waiting.output, "blocked until all members are up: ")
+            wait_for_log(waiting.output, "blocked until all members are up: ")
         copy = hosts["m3"].home / "monday.backup"
         content = copy.read_bytes()
         for damage in (content[:-1], b"!" + content[1:], None):

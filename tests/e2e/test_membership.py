@@ -6,9 +6,16 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client as NamedClient
-from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster, RunByHand, says, shell
 from tests.e2e.writes import writing
-from tests.support import wait_until
+from tests.support.process_cluster import (
+    PATIENT,
+    ClusterFactory,
+    ProcessCluster,
+    RunByHand,
+    shell,
+    wait_for_log,
+)
+from tests.support.waiting import wait_until
 
 TRACE = "trace.jsonl"
 SETTINGS = f"""{PATIENT}
@@ -121,8 +128,12 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
 
         said = tmp_path / "said"
         by_hand(made, Path(done["data_dir"]) / "data", said, known["address"])
-        says(said, f"{old}, store {known['store_id']}, was removed from cluster {known['cluster_id']}")
-        says(made.directory / leader / "raftd.log", f"rejected peer: {old}, store {known['store_id']}")
+        wait_for_log(
+            said, f"{old}, store {known['store_id']}, was removed from cluster {known['cluster_id']}"
+        )
+        wait_for_log(
+            made.directory / leader / "raftd.log", f"rejected peer: {old}, store {known['store_id']}"
+        )
         writer.go_on(5)
         assert leads(made)[0] == leader
     writer.check_kept()

@@ -3,8 +3,8 @@
 import json
 import re
 
-from tests.e2e.conftest import ClusterFactory
 from tests.support.monitoring import metrics_urls, named_metrics, read_url
+from tests.support.process_cluster import ClusterFactory
 
 
 def test_a_cluster_serves_metrics_and_writes_its_logs_as_json(cluster: ClusterFactory) -> None:

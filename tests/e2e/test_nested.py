@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftd.errors import Unauthenticated
-from tests.e2e.conftest import ProcessCluster, new_home, shell
+from tests.support.process_cluster import ProcessCluster, new_home, shell
 
 ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
 """``raftctl`` without the files of the local cluster, as on another machine."""

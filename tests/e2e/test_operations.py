@@ -1,8 +1,8 @@
 """Rows of the table in ``docs/operations.md`` whose commands no other test types."""
 
-from tests.e2e.conftest import ClusterFactory, ProcessCluster
-from tests.support import wait_until
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.runbook import rows
+from tests.support.waiting import wait_until
 
 
 def type_row(cluster: ProcessCluster, situation: str, node: str) -> None:

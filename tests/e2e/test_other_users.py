@@ -18,11 +18,11 @@ from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file
 from raftd.security.certificates import create_signer, read_validity
 from raftd.security.tls import CertificateSubject
-from tests.e2e.conftest import ClusterFactory, ProcessCluster
-from tests.e2e.test_tls import CAPTURE
-from tests.support import wait_until
+from tests.e2e.secret_leaks import CAPTURE
 from tests.support.certificates import certified
 from tests.support.hosts import network
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 """The first frame of a server of HTTP/2. A client without encryption answers it with its call."""

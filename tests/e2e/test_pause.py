@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.e2e.conftest import ClusterFactory
+from tests.support.process_cluster import ClusterFactory
 
 
 def test_a_job_stays_paused_when_the_leader_is_killed(cluster: ClusterFactory, tmp_path: Path) -> None:

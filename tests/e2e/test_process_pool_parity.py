@@ -13,8 +13,9 @@ from secrets import token_hex
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, plain_cluster
-from tests.e2e.test_runtime_env import elsewhere, files_that_contain
+from tests.e2e.secret_leaks import files_that_contain
+from tests.support.process_cluster import ProcessCluster, plain_cluster
+from tests.support.sdk_programs import remote_environment
 
 POOLS = {
     "pool": "from concurrent.futures import ProcessPoolExecutor as Executor",
@@ -50,7 +51,7 @@ def run(single: ProcessCluster, tmp_path: Path) -> Run:
         ended = subprocess.run(
             [sys.executable, *(words or ["my program.py"])],
             cwd=tmp_path,
-            env=single.environment if is_local else elsewhere(single, tmp_path),
+            env=single.environment if is_local else remote_environment(single, tmp_path),
             capture_output=True,
             text=True,
             timeout=100,
@@ -202,7 +203,7 @@ BROKEN = """
 import multiprocessing, socket
 from concurrent.futures.process import BrokenProcessPool
 from pools import Pool
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 def is_broken(pool):
     try:

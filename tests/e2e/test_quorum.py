@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, patient_cluster
 from tests.e2e.writes import isolate_amid_writes
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster, patient_cluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

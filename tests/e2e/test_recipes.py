@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.e2e.test_docs import Command, follow, recipe, steps
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.doc_examples import Command, follow, recipe, steps
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 
 def test_make_runs_each_rule_as_a_task(cluster: ClusterFactory, tmp_path: Path) -> None:

@@ -3,8 +3,8 @@
 import shutil
 
 from raftd.base.digests import digest_of
-from tests.e2e.conftest import ClusterFactory, ProcessCluster, shell
-from tests.support import wait_until
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
+from tests.support.waiting import wait_until
 
 FRAME = bytes(1_000_000)
 

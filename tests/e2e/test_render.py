@@ -5,9 +5,10 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 
-from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.e2e.test_docs import Command, follow, steps
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.doc_examples import Command, follow, steps
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 

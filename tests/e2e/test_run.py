@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster, patient_cluster
-from tests.support import wait_until
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, patient_cluster
+from tests.support.waiting import wait_until
 
 RUN = (sys.executable, "-m", "raftctl", "run")
 

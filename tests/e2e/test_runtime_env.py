@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
@@ -18,8 +17,11 @@ from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
 from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
 from tests.e2e import pools
-from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster
-from tests.raftd.slot.test_projects import UV
+from tests.e2e.secret_leaks import files_that_contain
+from tests.support import ROOT
+from tests.support.fake_uv import UV
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.sdk_programs import remote_environment
 
 DOCUMENT = ROOT / "docs" / "rules" / "sdk.md"
 
@@ -90,16 +92,6 @@ with RaftExecutor(inherit_env=["SECRET"]) as executor:
 """
 
 
-def elsewhere(cluster: ProcessCluster, home: Path) -> dict[str, str]:
-    """Return the environment of a program on another machine: it knows only the join file of the cluster."""
-    return {
-        **cluster.environment,
-        "XDG_STATE_HOME": str(home),
-        "RAFTCTL_CLUSTER": "",
-        "RAFTCTL_JOIN_FILE": str(cluster.join_file),
-    }
-
-
 def test_functions_on_another_machine_find_the_modules_of_their_program(
     pair: ProcessCluster, tmp_path: Path
 ) -> None:
@@ -121,7 +113,7 @@ def test_functions_on_another_machine_find_the_modules_of_their_program(
     ended = subprocess.run(
         [sys.executable, directory / "program.py"],
         cwd=directory,
-        env={**elsewhere(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
+        env={**remote_environment(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
         capture_output=True,
         text=True,
         timeout=100,
@@ -201,7 +193,7 @@ def test_functions_see_the_main_program_as_in_a_process_pool(
     ended = subprocess.run(
         [sys.executable, "my-program.py", "--lr", "0.5"],
         cwd=tmp_path,
-        env=pair.environment if is_local else elsewhere(pair, tmp_path),
+        env=pair.environment if is_local else remote_environment(pair, tmp_path),
         capture_output=True,
         text=True,
         timeout=100,
@@ -238,16 +230,6 @@ def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory:
     (directory / "work.json").write_text(json.dumps(work))
     raftctl("submit", "--wait", "--file", str(directory / "work.json"))
     return [single.task_id, *array.task_ids, several.task_id, *graph.task_ids, other.task_id]
-
-
-def files_that_contain(text: str, directory: Path) -> set[Path]:
-    """Search the directory of a cluster, whose nodes may delete files and directories meanwhile."""
-    found = set()
-    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
-        with suppress(FileNotFoundError):
-            if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
-                found.add(path)
-    return found
 
 
 @pytest.mark.parametrize("is_local", [True, False])

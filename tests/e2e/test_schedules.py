@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory
-from tests.support import wait_until
+from tests.support.process_cluster import ClusterFactory
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.timeout(600)

@@ -22,10 +22,11 @@ import pytest
 from raftctl import Client, RaftExecutor
 from raftctl.client import errors, pickling
 from raftctl.client.models import OutputStream, Submission
-from tests.e2e.conftest import ROOT, ClusterFactory, ProcessCluster, plain_cluster
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster
+from tests.support.sdk_programs import DEADLINE_S, run_python
+from tests.support.waiting import wait_until
 
-DEADLINE_S = 120
 DOCUMENTS = (ROOT / "docs" / "sdk.md", ROOT / "docs" / "rules" / "sdk.md")
 EXAMPLES = ROOT / "docs" / "examples"
 _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -47,22 +48,6 @@ def client(shared: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[
         yield made
 
 
-def python(cluster: ProcessCluster, *arguments: str) -> str:
-    """Run Python with access to the cluster and return its stdout. Warnings are errors."""
-    ended = subprocess.run(
-        [sys.executable, "-W", "error", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-        cwd=cluster.home,
-        env=cluster.environment,
-    )
-    assert ended.returncode == 0, ended.stderr
-    assert ended.stderr == ""
-    return ended.stdout
-
-
 def sections() -> list[str]:
     """Return the sections of the documentation that have programs. Each begins with its heading."""
     parts = (part for page in DOCUMENTS for part in page.read_text(encoding="utf-8").split("\n## "))
@@ -73,7 +58,7 @@ def sections() -> list[str]:
 def test_the_documented_programs_print_the_documented_output(shared: ProcessCluster, section: str) -> None:
     """The programs of a section run in order, because one may pick up the work of another."""
     for program, output in _PROGRAM.findall(section):
-        assert python(shared, "-c", program) == output
+        assert run_python(shared, "-c", program) == output
 
 
 def test_every_documented_program_has_its_output_beside_it() -> None:
@@ -94,7 +79,7 @@ def test_the_examples_work(shared: ProcessCluster, tmp_path: Path, example: str,
     files = [tmp_path / "one.txt", tmp_path / "two.txt"]
     files[0].write_text("a node runs a task\n")
     files[1].write_text("A log task\n")
-    assert python(shared, str(EXAMPLES / example), *map(str, files)) == output
+    assert run_python(shared, str(EXAMPLES / example), *map(str, files)) == output
 
 
 def test_raftctl_joblib_says_that_joblib_is_missing(shared: ProcessCluster) -> None:
@@ -106,7 +91,7 @@ def test_raftctl_joblib_says_that_joblib_is_missing(shared: ProcessCluster) -> N
             "except ImportError as error: print(error)",
         )
     )
-    assert "pip install joblib" in python(shared, "-c", program)
+    assert "pip install joblib" in run_python(shared, "-c", program)
 
 
 OWN_CLUSTER = """

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import PATIENT, ClusterFactory, ProcessCluster
 from tests.e2e.writes import writing
-from tests.support import wait_until
+from tests.support.process_cluster import PATIENT, ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 SETTINGS = f"""
 {PATIENT}snapshot_entries = 40

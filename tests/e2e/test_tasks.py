@@ -16,9 +16,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Backoff, Client, Submission
 from raftctl.client.errors import InvalidRequest, PayloadTooLarge
 from raftctl.client.process.user import current_user
-from tests.e2e.conftest import ProcessCluster, lend, plain_cluster, shell
-from tests.e2e.test_leases import token
-from tests.support import wait_until
+from tests.support.cluster_fixtures import lend
+from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
+from tests.support.waiting import wait_until
 
 DATA = bytes(range(256)) * 4_096
 
@@ -126,7 +126,7 @@ def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) ->
     for task in ids:
         three.run("task", "wait", task, "--timeout", "30s")
     # Compare the last attempts: tasks that waited for a slot may have been withdrawn and assigned again.
-    begun = sorted(ids, key=lambda task: token(three.task(task)["attempts"][-1]))
+    begun = sorted(ids, key=lambda task: fencing_token(three.task(task)["attempts"][-1]))
     assert begun == [ids[1], ids[3], ids[0], ids[2]]
 
 

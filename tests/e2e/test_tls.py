@@ -9,22 +9,15 @@ from collections.abc import Iterator
 import pytest
 
 from raftd.security.join_file import read
-from tests.support import wait_until
+from tests.e2e.secret_leaks import CAPTURE
 from tests.support.hosts import Host, network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.hosts
 
 MEMBERS = ("m1", "m2", "m3")
 CERTIFICATE_S = 20
 
-CAPTURE = f"""exec "{sys.executable}" -c '
-import socket
-card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
-with open("capture", "wb", buffering=0) as file:
-    while True:
-        file.write(card.recv(65536))
-'"""
-"""Writes all that the network card of a host sends and receives to a file."""
 
 SEND_PLAIN = 'import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b"plain-text", ("m1", 9))'
 

@@ -19,9 +19,10 @@ from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.slot.syscalls import descendants, process_table, send_signal
 from tests.e2e import upgrade_client
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, PATIENT, ROOT, ClusterFactory, ProcessCluster
-from tests.support import wait_until
+from tests.support import ROOT
 from tests.support.old_versions import source_of
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, PATIENT, ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("upgrade"), pytest.mark.timeout(1800)]
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory, ProcessCluster, lend, new_home, shell
-from tests.support import wait_until
+from tests.support.cluster_fixtures import lend
+from tests.support.process_cluster import ClusterFactory, ProcessCluster, new_home, shell
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

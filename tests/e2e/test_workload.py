@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, new_home
+from tests.support.process_cluster import ProcessCluster, new_home
 from tests.verification.workload.job import Sizes, run_job
 from tests.verification.workload.run import PLUGIN, Plan, run
 

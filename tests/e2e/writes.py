@@ -21,8 +21,8 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import open_channel
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
-from tests.support import eventually, wait_until
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
+from tests.support.waiting import eventually, wait_until
 
 ACKNOWLEDGED = ""
 CALL_S = 5.0

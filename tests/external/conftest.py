@@ -1,6 +1,6 @@
 """Fixtures that run clusters of real processes."""
 
-from tests.e2e.conftest import (
+from tests.support.cluster_fixtures import (
     by_hand,
     cluster,
     five,

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.e2e.conftest import ROOT
-from tests.support import wait_until
+from tests.support import ROOT
 from tests.support.hosts import Host, network
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 300
 IMAGE = "localhost/raft:1"

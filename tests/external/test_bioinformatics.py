@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory
-from tests.e2e.test_docs import follow, recipe
+from tests.support.doc_examples import follow, recipe
+from tests.support.process_cluster import ClusterFactory
 
 pytestmark = pytest.mark.check("pipeline")
 

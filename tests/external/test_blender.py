@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import ROOT, ClusterFactory
-from tests.e2e.test_docs import Command, File, follow, steps
-from tests.support import wait_until
+from tests.support import ROOT
+from tests.support.doc_examples import Command, File, follow, steps
+from tests.support.process_cluster import ClusterFactory
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.check("blender")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftd import __version__
-from tests.e2e.conftest import ROOT
+from tests.support import ROOT
 
 pytestmark = pytest.mark.check("image")
 

@@ -23,8 +23,8 @@ from typing import Any
 import pytest
 
 from raftctl import Future, RaftExecutor
-from tests.e2e.conftest import ProcessCluster, new_home
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.check("cpython")
 

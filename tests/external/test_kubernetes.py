@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import ROOT
 from tests.external.kubelet import (
     DEADLINE_S,
     GATEWAY,
@@ -23,8 +22,9 @@ from tests.external.kubelet import (
     kubernetes,
     until_succeeds,
 )
-from tests.support import wait_until
+from tests.support import ROOT
 from tests.support.hosts import Host, Program
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("kubernetes"), pytest.mark.hosts, pytest.mark.timeout(1200)]
 

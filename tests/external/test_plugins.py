@@ -13,9 +13,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, lend, plain_cluster
-from tests.e2e.test_docs import Command, follow, recipe
-from tests.support import wait_until
+from tests.support.cluster_fixtures import lend
+from tests.support.doc_examples import Command, follow, recipe
+from tests.support.process_cluster import ProcessCluster, plain_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.check("plugins")
 

@@ -16,9 +16,10 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.e2e.conftest import ClusterFactory, ProcessCluster
-from tests.support import free_port, wait_until
 from tests.support.monitoring import ALERTS, PAGE, dashboard_queries, metrics_urls, read_url
+from tests.support.ports import free_port
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.check("prometheus")
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl import RaftExecutor
-from tests.e2e.conftest import ProcessCluster
+from tests.support.process_cluster import ProcessCluster
 
 pytestmark = pytest.mark.check("libraries")
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.support import wait_until
 from tests.support.hosts import Host, network
 from tests.support.slurm import start_slurm
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("slurm"), pytest.mark.hosts, pytest.mark.timeout(600)]
 

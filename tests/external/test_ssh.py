@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import says
-from tests.e2e.test_many_machines import PAGE, typed
+from tests.support.deployment_guide import PAGE, documented_commands
 from tests.support.hosts import Host, network
+from tests.support.process_cluster import wait_for_log
 
 SSHD = "/usr/sbin/sshd"
 DEBIAN_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/games"
@@ -52,7 +52,7 @@ def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., 
             server = hosts[name].start(
                 f"mount -t tmpfs run /run && mkdir /run/sshd && exec {SSHD} -De -f ~/sshd_config"
             )
-            says(server.output, "Server listening")
+            wait_for_log(server.output, "Server listening")
         settings = f"export PATH={ssh.parent}:$PATH RAFTCTL_CLUSTER=farm"
         yield hosts, lambda line, code=0: hosts["desk"].run(f"{settings}; {line}", code=code, timeout_s=180)
 
@@ -67,7 +67,7 @@ def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
         ]
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
-        (_, up), *more = typed(PAGE, "Over ssh")
+        (_, up), *more = documented_commands(PAGE, "Over ssh")
         assert "\n  w2: it has no program raft/bin/raftd" in desk(up, 7)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
         assert "--in train.py" in desk("raftctl run python train.py", 2)

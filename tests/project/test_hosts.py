@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import wait_until
 from tests.support.hosts import network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.hosts
 

@@ -237,10 +237,23 @@ def test_tests_wait_for_conditions() -> None:
     tests = [
         path
         for path in python_files()
-        if name_of(path).startswith("tests/") and name_of(path) != "tests/support/__init__.py"
+        if name_of(path).startswith("tests/") and name_of(path) != "tests/support/waiting.py"
         if path.parent.name != "budget"  # its time is simulated
     ]
-    assert_none(lines_matching(sleeping, tests), "a test waits with tests.support.wait_until or eventually")
+    assert_none(lines_matching(sleeping, tests), "a test waits with wait_until or eventually")
+
+
+def test_nothing_imports_a_test_module_or_a_conftest() -> None:
+    forbidden = re.compile(r"tests\.(\w+\.)*(test_\w+|conftest)\b")
+    violations = [
+        f"{name_of(path)}:{node.lineno} {alias.name}"
+        for path in (*python_files(), *repository_files("scripts/**/*.py", "docs/lab/*.py"))
+        for node in nodes_of(path)
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+        if forbidden.match(f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name)
+    ]
+    assert_none(violations, "shared helpers belong in tests/support, or in a module beside their tests")
 
 
 def types_commands(definition: ast.AST) -> bool:
@@ -433,16 +446,14 @@ def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
 
 
 def test_every_file_with_tests_is_run() -> None:
-    """pytest finds only files whose names begin with ``test_``. ``scripts/nightly`` must name the others."""
-    nightly = (ROOT / "scripts" / "nightly").read_text()
-    forgotten = [
+    """pytest collects only files named ``test_*.py``."""
+    hidden = [
         name_of(path)
         for path in repository_files("tests/**/*.py")
         if not path.name.startswith("test_")
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
-        and name_of(path) not in nightly
     ]
-    assert_none(forgotten, "no script runs the tests of this file")
+    assert_none(hidden, "a file with tests is named test_*.py")
 
 
 def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:

@@ -6,7 +6,8 @@ import threading
 
 import pytest
 
-from tests.support import eventually, free_ports, wait_until
+from tests.support.ports import free_ports
+from tests.support.waiting import eventually, wait_until
 
 
 def test_wait_until_returns_the_result() -> None:

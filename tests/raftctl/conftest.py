@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
+from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
-from tests.raftctl.harness.shell import shell
-
-__all__ = ["shell"]
+from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture
@@ -73,6 +72,18 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _hanging: None) -> None:
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.05)
 
 
-def client_of(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:
-    """Return a client of the cluster. Use it with ``async with``."""
-    return AsyncClient(cluster.endpoints, timeout_s=timeout_s)
+@pytest.fixture
+def shell(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
+    """Return a shell for the fixture `cluster`."""
+    return Shell(cluster, capsys)
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
+    """Return the directory of the cluster `c`, which commands use. It does not exist yet."""
+    home = tmp_path / "with a space"
+    home.mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(home))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
+    return ClusterDirectory("c")

@@ -23,11 +23,8 @@ from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.placeholders import fill, reject_path_traversal
 from raftd.base.replacing import replacing
 from raftd.errors import ExitCode
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell, shell
-
-__all__ = ["shell"]
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
 
 
 @pytest.fixture
@@ -176,7 +173,7 @@ def test_resume_writes_only_what_its_own_command_line_names(
 def test_run_fails_unless_it_gets_exactly_what_it_has_named(
     shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
-    running = Later(shell, "run", "--array", "1-3", "--out", "r{}", "train")
+    running = BackgroundCommand(shell, "run", "--array", "1-3", "--out", "r{}", "train")
     cluster.end("t1", files={"r1": b"", "r2": b""})
     cluster.end("t2")
     cluster.end("t3", files={"r3": b"", "other/": archive()})
@@ -192,7 +189,7 @@ def test_run_follows_the_values_and_links_that_its_user_has_typed(
     (home / "outside/data").symlink_to(home / "scratch")
     (home / "scratch/link").symlink_to(home / "project")
     each = ("--each", f"f={home}/outside/a.bam,../outside/b.bam")
-    running = Later(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
+    running = BackgroundCommand(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
     cluster.end("t1", files={"data/": archive("a.bai")})
     cluster.end("t2", files={"data/": archive("b.bai", "link/Makefile")})
     assert "through the link" in running.result().err

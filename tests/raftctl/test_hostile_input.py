@@ -39,11 +39,11 @@ from raftd.security.certificates import create_key, create_signer
 from raftd.security.tls import TlsConfig
 from raftd.storage import identity, key_files
 from raftd.transport.partitions import FaultTable
-from tests.raftctl.dashboard.test_server import browser_of
-from tests.raftctl.discovery.test_cluster_files import RECORD
+from tests.raftctl.dashboard.fake_browser import browser_of
+from tests.raftctl.discovery.samples import RECORD
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftd.backup.test_archive import ABOUT, BLOB, STATE, WHOLE, content
 from tests.raftd.scheduler.world import SchedulerWorld
+from tests.support.sample_archive import ABOUT, BLOB, STATE, WHOLE, build_archive
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 FIRST = b'{"now": 1, "type": "everything"}\n'
@@ -180,13 +180,13 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             "b",
             about,
             command("backup", "--check"),
-            lambda data: content(encode_member("about.json", data), STATE),
+            lambda data: build_archive(encode_member("about.json", data), STATE),
         ),
         "state in a backup": Reader(
             "b",
             state_with_tasks(),
             check_restorable,
-            lambda data: content(encode_manifest(ABOUT), encode_member("state/0", data)),
+            lambda data: build_archive(encode_manifest(ABOUT), encode_member("state/0", data)),
             True,
         ),
         "recording": Reader(
@@ -322,7 +322,7 @@ def negative_size() -> bytes:
 def test_the_right_checksum_is_not_enough_for_a_backup(
     tmp_path: Path, members: tuple[bytes, ...], problem: str
 ) -> None:
-    (tmp_path / "b").write_bytes(content(*members))
+    (tmp_path / "b").write_bytes(build_archive(*members))
     with pytest.raises(StorageError, match=problem):
         check_restorable(tmp_path / "b")
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 EXIT_TIMEOUT_S = 10.0

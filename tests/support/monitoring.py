@@ -5,7 +5,8 @@ import re
 import urllib.request
 from typing import Any
 
-from tests.e2e.conftest import ROOT, ProcessCluster
+from tests.support import ROOT
+from tests.support.process_cluster import ProcessCluster
 
 PAGE = ROOT / "docs" / "monitoring.md"
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"

@@ -1,7 +1,7 @@
 """A real Slurm on one host of ``tests.support.hosts``. It needs Debian's packages slurmctld, slurmd and slurm-client."""
 
-from tests.support import wait_until
 from tests.support.hosts import Host
+from tests.support.waiting import wait_until
 
 _CONFIG = """
 ClusterName=test

@@ -11,6 +11,7 @@ import re
 import struct
 import termios
 import threading
+import unicodedata
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -103,3 +104,7 @@ def on_terminal(patch: pytest.MonkeyPatch, columns: int = 80) -> Iterator[Termin
             yield terminal
     finally:
         terminal.close()
+
+
+def is_control(character: str) -> bool:
+    return unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp") or character in "\u202e\u2066\u200f"

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
-from tests.e2e.conftest import COMMAND_TIMEOUT_S, ProcessCluster
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 
 PYTHON = (sys.executable, "program.py")
 SHELL = ("sh", "-e", "program.sh")

@@ -4,23 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster
-from tests.e2e.originals.compare import PYTHON, Original
-
-_COMMON = """
-import dataclasses, enum, importlib, os, pathlib, sys
-sys.dont_write_bytecode = True  # Python would miss a second edit within a second
-def write(name, text):
-    pathlib.Path(name + ".py").write_text(text)
-    importlib.invalidate_caches()
-"""
-CALLER = Original(
-    PYTHON,
-    there=_COMMON + "def call(function, *args): return function(*args)",
-    here=_COMMON
-    + "import raftctl; executor = raftctl.RaftExecutor()\n"
-    + "def call(function, *args): return executor.submit(function, *args).result()",
-)
+from tests.e2e.originals.compare import PYTHON
+from tests.e2e.originals.function_calls import CALLER, UMLAUTS
+from tests.support.process_cluster import ProcessCluster
 
 SAME = {
     "a global variable with a reloaded function": """
@@ -141,15 +127,6 @@ def test_listed_differences(shared_pair: ProcessCluster) -> None:
         print(call(lib.f), call(lambda: len(Base.__subclasses__())))
     """
     assert [one.stdout for one in CALLER.run_both(shared_pair, program)] == ["1 1\n", "2 0\n"]
-
-
-UMLAUTS = r"""
-os.mkdir("\xf6"); os.chdir("\xf6")
-os.environ["WORD"] = "\xfc"
-file = pathlib.Path("\xe4")
-file.write_text("\xdf")
-print(ascii(call(lambda: (file.read_text(), os.listdir(), os.environ["WORD"], sys.getfilesystemencoding()))))
-"""
 
 
 def test_functions_with_the_locale_c(shared_pair: ProcessCluster) -> None:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, patient_cluster
 from tests.e2e.originals.compare import SHELL, Original
+from tests.support.process_cluster import ProcessCluster, patient_cluster
 
 # `returned NAME COMMAND` runs a command in another directory, and copies NAME from there. `sent` copies it to there.
 CP = Original(

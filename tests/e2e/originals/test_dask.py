@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, new_home
-from tests.e2e.originals.test_process_pool import POOL, whole
+from tests.e2e.originals.process_pool import POOL, with_main_guard
+from tests.support.process_cluster import ProcessCluster, new_home
 
 pytestmark = pytest.mark.check("jupyter")
 
@@ -23,4 +23,4 @@ def test_dask_uses_all_slots() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1", "--slots", "6")
-        POOL.assert_same(cluster, whole(SIX_AT_ONCE))
+        POOL.assert_same(cluster, with_main_guard(SIX_AT_ONCE))

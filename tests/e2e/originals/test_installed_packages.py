@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster
 from tests.e2e.originals.compare import PYTHON, SHELL, Original
-from tests.e2e.originals.test_code import CALLER, UMLAUTS
-from tests.e2e.test_sdk import DEADLINE_S
-from tests.external.test_jupyter import kernel
+from tests.e2e.originals.function_calls import CALLER, UMLAUTS
+from tests.support.jupyter import kernel
+from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import DEADLINE_S
 
 pytestmark = pytest.mark.check("jupyter")
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster
 from tests.e2e.originals.compare import PYTHON, Original
+from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import os, signal, sys, time, warnings
@@ -20,7 +20,7 @@ def error_of(function, *args, **options):
     try: function(*args, **options)
     except BaseException as error: return error
 def until(condition):
-    from tests.support import wait_until
+    from tests.support.waiting import wait_until
     wait_until(condition, 50, "the other process")
 """
 LOKY = Original(

@@ -1,39 +1,13 @@
 """``RaftExecutor`` and ``ProcessPoolExecutor``. The programs follow the documentation and CPython's tracker."""
 
-import textwrap
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster, new_home
-from tests.e2e.originals.compare import PYTHON, Original
-from tests.support import wait_until
-
-COMMON = f"""
-import atexit, multiprocessing, os, sys, threading
-from concurrent.futures import *
-from pathlib import Path
-SPAWN = multiprocessing.get_context("spawn")
-def until(name, holds=os.path.exists):
-    sys.path.append({str(Path(__file__).parents[3])!r})
-    from tests.support import wait_until
-    wait_until(lambda: holds(name), 100, str(name))
-def tried(function, *args, **kwargs):
-    try: return function(*args, **kwargs)
-    except BaseException as error: return type(error).__name__
-def take_parts():
-    paths = list(Path().glob("part-*"))
-    print(sorted(word for path in paths for word in path.read_text().split()))
-    for path in paths: path.unlink()
-"""
-POOL = Original(
-    PYTHON,
-    there=COMMON + "Executor = ProcessPoolExecutor",
-    here=COMMON
-    + "def Executor(*args, **kwargs):\n import raftctl\n return raftctl.RaftExecutor(*args, **kwargs)",
-)
+from tests.e2e.originals.process_pool import POOL, with_main_guard
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
 
 WRITE_PARTS = """
         def main():
@@ -310,19 +284,15 @@ def cases(names: Iterable[str]) -> list[Any]:
     return [pytest.param(name, marks=() if name in IN_CI else pytest.mark.nightly) for name in names]
 
 
-def whole(program: str) -> str:
-    return textwrap.dedent(program) + '\nif __name__ == "__main__": main()'
-
-
 @pytest.mark.parametrize("name", cases(SAME))
 def test_same(cluster: ProcessCluster, name: str) -> None:
-    POOL.assert_same(cluster, whole(SAME[name]))
+    POOL.assert_same(cluster, with_main_guard(SAME[name]))
 
 
 @pytest.mark.parametrize("name", cases(DIFFERENT))
 def test_different(cluster: ProcessCluster, name: str) -> None:
     program, *printed = DIFFERENT[name]
-    both = POOL.run_both(cluster, whole(program))
+    both = POOL.run_both(cluster, with_main_guard(program))
     assert [(one.exit_code, one.stdout.strip()) for one in both] == [(0, text) for text in printed], both
 
 
@@ -332,7 +302,7 @@ def test_the_failure_of_an_initializer_is_raised_but_not_printed(cluster: Proces
         def main():
             with Executor(1, initializer=int, initargs="x") as ex: print(tried(ex.submit(int).result))
             print(tried(ex.submit, int))"""
-    there, here = POOL.run_both(cluster, whole(program))
+    there, here = POOL.run_both(cluster, with_main_guard(program))
     assert there.stdout == here.stdout == 2 * "BrokenProcessPool\n"
     assert (there.exception.partition(":")[0], here.exception) == ("ValueError", "")
 
@@ -346,7 +316,7 @@ def test_a_call_that_has_just_begun_may_be_cancelled(cluster: ProcessCluster) ->
                 ex.submit(int).result(); one = ex.submit(work)
                 while not os.path.exists("begun"): pass
                 print(one.cancel()); Path("go").touch(); print(tried(one.result))"""
-    there, here = POOL.run_both(cluster, whole(program))
+    there, here = POOL.run_both(cluster, with_main_guard(program))
     assert there.stdout == "False\n1\n"
     assert here.stdout in (there.stdout, "True\nCancelledError\n")
 
@@ -364,7 +334,7 @@ def test_a_plain_executor_has_all_slots_and_its_processes_exit_after_the_program
         def main():
             if Executor is not ProcessPoolExecutor:
                 with Executor() as ex: print(ex._max_workers, ex.submit(work).result())"""
-    assert POOL.run_both(cluster, whole(program))[1].stdout == "2 None\n"
+    assert POOL.run_both(cluster, with_main_guard(program))[1].stdout == "2 None\n"
     wait_until(ended.exists, 60, "the destructor of a global variable")
 
 
@@ -378,7 +348,7 @@ def test_shutdown_does_not_wait_for_a_node_that_is_down(
             with Executor(2, initializer=int) as ex:
                 list(ex.map(abs, range(9)))
                 if Executor is not ProcessPoolExecutor: assert not os.system("raftctl node {fault} w1")"""
-    here = POOL.run_both(cluster, whole(program))[1]
+    here = POOL.run_both(cluster, with_main_guard(program))[1]
     cluster.run("node", repair, "w1")
     assert here.exit_code == 0, here.stderr
     assert "may not have closed" not in here.stderr

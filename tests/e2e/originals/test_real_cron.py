@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.originals.test_cron import COUNT, LISTED, REFUSED, SAME, ZONE, text_of
+from tests.e2e.originals.cron_cases import COUNT, LISTED, REFUSED, SAME, ZONE, format_times
 
 pytestmark = pytest.mark.check("cron")
 
@@ -66,7 +66,7 @@ def times_of_cron(clock: Path, fields: str, start: str, days: int) -> str:
         ["unshare", "--mount", "sh", "-ec", SCRIPT, "sh", fields, clock],
         env={**os.environ, "TZ": ZONE, "START": str(start_s), "COUNT": str(COUNT), "DAYS": str(days)},
     )
-    return text_of(map(int, printed.split()))
+    return format_times(map(int, printed.split()))
 
 
 @pytest.mark.parametrize(("fields", "start", "times"), [case[:3] for case in (*SAME, *REFUSED, *LISTED)])

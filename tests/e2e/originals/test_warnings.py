@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.e2e.conftest import ProcessCluster
 from tests.e2e.originals.compare import PYTHON, Original
+from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import concurrent.futures, multiprocessing, warnings

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import json
-import unicodedata
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.base.text import sanitize, to_json
+from tests.support.terminal import is_control
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surrogate pairs
-
-
-def is_control(character: str) -> bool:
-    return unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp") or character in "\u202e\u2066\u200f"
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from raftctl.cli.completion import CompleteFiles, split_line
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 60
 

@@ -16,11 +16,10 @@ from raftctl.client.errors import TaskNotFound, Unauthenticated
 from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.base.test_text import is_control
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Ran, Shell
-from tests.support import wait_until
-from tests.support.terminal import on_terminal
+from tests.support.terminal import is_control, on_terminal
+from tests.support.waiting import wait_until
 
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
 

@@ -12,7 +12,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
@@ -23,7 +23,7 @@ NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         found = await client.admin.members()
         assert (found.answered_by, found.leads, found.joint) == ("n2", True, False)
         assert [member.role for member in found.members] == ["voter"] * 3
@@ -32,7 +32,7 @@ async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
 @pytest.mark.cluster(1)
 async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert (await client.admin.members()).leads is False
 
 
@@ -70,7 +70,7 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCl
     for node in cluster.nodes.values():
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.admin.remove_member("n3")
 
         assert (await client.admin.members()).member("n3") is None
@@ -80,7 +80,7 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCl
 async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
             await client.admin.add_member(*NEW, timeout_s=0.5)
         cluster.refuse("AddMember", None)
@@ -93,7 +93,7 @@ async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Thre
 @pytest.mark.cluster(2)
 async def test_a_final_error_of_a_change_is_raised_at_once(cluster: ThreadedCluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.RaftdError, match=r"^no$") as caught:
             await client.admin.transfer_leadership()
         assert caught.value.code == code
@@ -108,7 +108,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
     cluster: ThreadedCluster, failure: Failure
 ) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="the outcome is unknown") as caught:
             await client.admin.remove_member("n2")
         assert caught.value.try_ == "raftctl raft members"
@@ -118,7 +118,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
 @pytest.mark.usefixtures("_impatient")
 async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.admin.remove_member("n3")
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
@@ -127,13 +127,13 @@ async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluste
 async def test_a_change_without_a_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
-    async with client_of(cluster, timeout_s=0.5) as client:
+    async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
             await client.admin.add_member(*NEW)
 
 
 async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         found = await client.admin.transfer_leadership()
         assert found.leader in ("n1", "n2")
@@ -154,7 +154,7 @@ async def test_the_last_try_of_a_change_has_time_for_its_answer(
 
     monkeypatch.setattr(channel.Router, "call_node", noting)
     cluster.no_leader()
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.NoLeader):
             await client._router.call_once(
                 lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "look"

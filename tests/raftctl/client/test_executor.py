@@ -19,12 +19,12 @@ import raftctl
 from raftctl.client import errors
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
-from tests.raftctl.client.calls.test_driver import shorten_timeouts
+from tests.raftctl.harness.clients import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
-from tests.support import wait_until
 from tests.support.terminal import on_terminal
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
 ROOT = Path(__file__).parents[3]

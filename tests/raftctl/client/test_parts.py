@@ -25,7 +25,7 @@ from raftd.tasks.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
 

@@ -21,9 +21,9 @@ from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.nodes import Membership
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 DEADLINE_S = 20
 
@@ -104,7 +104,7 @@ def test_closing_ends_the_requests_of_other_threads(cluster: ThreadedCluster, me
 async def test_closing_ends_the_requests_of_other_tasks(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.hangs |= {"Status", "Watch", "BlobPut"}
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         watch = client.watch(from_index=1_000)
         asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blob_put(b"data"))]
         asking.append(asyncio.ensure_future(anext(watch)))

@@ -27,12 +27,12 @@ from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
 from raftd.tasks.surroundings import Surroundings
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decoded
-from tests.support import wait_until
 from tests.support.crash_points import in_new_process
 from tests.support.threads import BLOCKED_S, races
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
 
@@ -148,7 +148,7 @@ async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
 ) -> None:
     callback_threads = SimpleQueue[int]()
     for race in races(Completer.fail):
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             future = client.call(int)
             future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
             client._calls._closed = True  # the first step of `close`, which then fails the futures

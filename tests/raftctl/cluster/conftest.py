@@ -1,7 +1,6 @@
 """The files of a local cluster in a temporary directory, and command lines that use it."""
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 
@@ -11,20 +10,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import find_by_marker
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Ran
-
-Raftctl = Callable[..., Ran]
-
-
-@pytest.fixture
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirectory:
-    """Return the directory of the cluster `c`, which commands use. It does not exist yet."""
-    home = tmp_path / "with a space"
-    home.mkdir()
-    monkeypatch.setenv("XDG_STATE_HOME", str(home))
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
-    monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
-    return ClusterDirectory("c")
+from tests.raftctl.harness.shell import Raftctl, Ran
 
 
 @pytest.fixture

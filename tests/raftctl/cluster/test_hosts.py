@@ -11,8 +11,8 @@ import pytest
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import __version__
 from raftd.errors import ExitCode
-from tests.raftctl.cluster.conftest import Raftctl
-from tests.support import free_port
+from tests.raftctl.harness.shell import Raftctl
+from tests.support.ports import free_port
 
 SSH = """#!/bin/sh
 if [ "$1" = -G ]; then

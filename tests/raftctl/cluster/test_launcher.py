@@ -22,9 +22,9 @@ from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from tests.raftctl.cluster.conftest import Raftctl
-from tests.support import wait_until
+from tests.raftctl.harness.shell import Raftctl
 from tests.support.terminal import on_terminal
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

@@ -22,7 +22,7 @@ from raftctl.discovery.locks import lock_cluster, try_lock
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
-from tests.raftctl.cluster.conftest import Raftctl
+from tests.raftctl.harness.shell import Raftctl
 from tests.support.old_versions import tree_of
 
 Start = Callable[..., ProcessIdentity]

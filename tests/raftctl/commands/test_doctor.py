@@ -27,8 +27,8 @@ from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
 from tests.support.runbook import rows, shape
+from tests.support.waiting import wait_until
 
 HOUR_S = 3_600
 

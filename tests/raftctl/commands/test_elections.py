@@ -8,10 +8,10 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2 as pb
-from tests.raftctl.commands.status.test_live import typed
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.command_process import spawn_command
 from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 ELECTED_US = 1_700_000_000_000_000
 
@@ -79,7 +79,7 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
 @pytest.mark.usefixtures("joined")
 @pytest.mark.cluster(2)
 def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
-    with typed(cluster, *words) as following:
+    with spawn_command(cluster, *words) as following:
         following.line("n1 leads in term 2")
         if words[0] == "events":
             wait_until(cluster.all_watched, 20, "the watch is open")

@@ -20,7 +20,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropCopies
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 DATA = bytes(300_000)
 DIGEST = digest_of(DATA)

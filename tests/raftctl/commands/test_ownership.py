@@ -10,15 +10,14 @@ from raftctl import Client
 from raftd.errors import Refused
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import ArraySpec
-from tests.raftctl.commands.cluster.test_invitations import become
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.shell import Shell, use_invitation
 
 
 def test_lists_show_owners_and_words_mean_ones_own(
     shell: Shell, cluster: ThreadedCluster, joined: str
 ) -> None:
-    become(cluster, joined, "bob", "submitter")
+    use_invitation(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 1), owner="bob", name="map")
     lists = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in shell(*words).out for words in lists)
@@ -35,7 +34,7 @@ def test_lists_show_owners_and_words_mean_ones_own(
 
     assert "needs the role operator" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
-    become(cluster, joined, "olga", "operator")
+    use_invitation(cluster, joined, "olga", "operator")
     assert shell("cancel", "all").err == "there was nothing to cancel for the owner olga\n"
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
@@ -43,7 +42,7 @@ def test_lists_show_owners_and_words_mean_ones_own(
 def test_what_others_produce_is_refused_and_never_empty(
     shell: Shell, cluster: ThreadedCluster, joined: str, tmp_path: Path
 ) -> None:
-    become(cluster, joined, "bob", "submitter")
+    use_invitation(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArraySpec(0, 2), owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")

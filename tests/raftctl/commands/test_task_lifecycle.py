@@ -8,7 +8,6 @@ import json
 import pickle
 import re
 import struct
-import threading
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -28,12 +27,12 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import ArraySpec
 from raftd.tasks.render.frame import FrameSpec
-from tests.raftctl.commands.render.test_image import tile_bytes
+from tests.raftctl.commands.render.tiles import tile_bytes
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.shell import Ran, Shell
-from tests.support import wait_until
+from tests.raftctl.harness.shell import BackgroundCommand, Ran, Shell
 from tests.support.terminal import on_terminal
+from tests.support.waiting import wait_until
 
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
 
@@ -137,26 +136,13 @@ def test_without_a_quorum_submit_says_how_to_retry(shell: Shell, cluster: Thread
     )
 
 
-class Later:
-    """A command that runs in a thread, so that the test can act meanwhile."""
-
-    def __init__(self, shell: Shell, *words: str) -> None:
-        self._ran: list[Ran] = []
-        self._thread = threading.Thread(target=lambda: self._ran.append(shell(*words)), daemon=True)
-        self._thread.start()
-
-    def result(self) -> Ran:
-        self._thread.join(20)
-        return self._ran[0]
-
-
 def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: ThreadedCluster) -> None:
-    waiting = Later(shell, "submit", "noop", "--wait")
+    waiting = BackgroundCommand(shell, "submit", "noop", "--wait")
     cluster.end("t1")
     ran = waiting.result()
     assert (ran.code, ran.out) == (0, "submitted t1\nt1 succeeded on n1 in 0ms\n")
 
-    waiting = Later(shell, "submit", "noop", "--wait", "-o", "json")
+    waiting = BackgroundCommand(shell, "submit", "noop", "--wait", "-o", "json")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
     ran = waiting.result()
     assert ran.code == ExitCode.TASK_FAILED
@@ -346,7 +332,7 @@ def test_render_collects_its_tiles_through_a_change_of_leader(
     file = tmp_path / "picture.exr"
     words = ("render", "--tiles", "2x1", "-o", str(file), "-o", "json", "--request-id", "frame")
     cluster.start_worker("w1")
-    rendering = Later(shell, *words)
+    rendering = BackgroundCommand(shell, *words)
     cluster.start("t1", on="w1")
     cluster.lose("w1")
     cluster.end("t2", blob=_tile(1))
@@ -382,7 +368,7 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
 
 def test_a_tile_that_fails_ends_the_rendering(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     file = tmp_path / "picture.png"
-    rendering = Later(shell, "render", "--tiles", "2x1", "-o", str(file))
+    rendering = BackgroundCommand(shell, "render", "--tiles", "2x1", "-o", str(file))
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
     ran = rendering.result()
@@ -495,7 +481,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 ) -> None:
     def screen_of(*words: str, expected: str, task_ids: Sequence[str]) -> list[str]:
         with on_terminal(monkeypatch) as terminal:
-            waiting = Later(shell, *words)
+            waiting = BackgroundCommand(shell, *words)
             wait_until(lambda: expected in terminal.text(), 10, expected)
             for task_id in task_ids:
                 cluster.end(task_id)
@@ -519,7 +505,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 
 
 def test_following_an_array_prints_the_output_of_each_task(shell: Shell, cluster: ThreadedCluster) -> None:
-    following = Later(shell, "submit", "noop", "--array", "7-9", "--follow")
+    following = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.write("t1", b"one\n")
     cluster.write("t2", stderr=b"no light\n")
@@ -559,7 +545,7 @@ def test_output_is_fetched_together_printed_in_order_and_not_requested_if_there_
 
 
 def test_following_a_task_says_only_once_why_it_waits(shell: Shell, cluster: ThreadedCluster) -> None:
-    following = Later(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
+    following = BackgroundCommand(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
     cluster.end("t1")
@@ -659,7 +645,7 @@ def test_after_an_array_last_means_all_of_its_tasks(shell: Shell, cluster: Threa
 
 
 def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: ThreadedCluster) -> None:
-    waiting = Later(shell, "submit", "noop", "--array", "7-9", "--wait")
+    waiting = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--wait")
     wait_until(cluster.all_watched, 20, "the watch is open")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1: no light")

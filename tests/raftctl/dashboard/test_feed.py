@@ -3,120 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
-from typing import Any
+from contextlib import aclosing
 
 import msgspec
 import pytest
 
 from raftctl.client.routing import timeouts
 from raftctl.dashboard import feed as feeds
-from raftctl.dashboard.feed import Feed
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.model import ArraySpec
-from tests.raftctl.conftest import client_of
+from tests.raftctl.dashboard.fake_page import TIMEOUT_S, feed_of, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support import eventually
-
-TIMEOUT_S = 30.0
-
-
-class Page:
-    """A page that takes over the messages in the same way as the real one.
-
-    Attributes:
-        ended: how often the page was told about the end of each task.
-        names: the name or kind of each task. Rows contain only its position in the list of texts.
-    """
-
-    def __init__(self, messages: AsyncGenerator[bytes, None]) -> None:
-        self._messages = messages
-        self.starts = 0
-        self.ended: dict[int, int] = {}
-        self.names: dict[int, str] = {}
-        self._texts: list[str] = []
-        self.raft: list[str] = []
-        self.leaders: list[str] = []
-        self.logs: dict[str, dict[str, Any]] = {}
-        self.failed: dict[int, str] = {}
-        self.titles: dict[int, str] = {}
-        self.state: dict[str, Any] | None = None
-        self.problem = ""
-
-    async def close(self) -> None:
-        """Close the page."""
-        await self._messages.aclose()
-
-    async def read_until(self, condition: Callable[[], bool], what: str) -> None:
-        """Take over messages until the condition is true."""
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                while not condition():
-                    self._take(msgspec.json.decode(await anext(self._messages)))
-        except TimeoutError:
-            raise AssertionError(f"timed out waiting for: {what}") from None
-
-    async def read_ends(self, count: int) -> None:
-        """Take over messages until this many tasks have ended."""
-        await self.read_until(lambda: len(self.ended) >= count, f"the end of {count} tasks")
-
-    async def read_starts(self, count: int) -> None:
-        """Take over messages until the page has got everything this many times.
-
-        The first time, the feed may not have read the history of the cluster yet.
-        """
-        await self.read_until(lambda: self.starts >= count, f"everything, {count} times")
-
-    def _take(self, message: dict[str, Any]) -> None:
-        match message["type"]:
-            case "everything":
-                self.starts += 1
-                columns = message["attempts"]
-                self.ended, self.names, self.raft, self.failed = {}, {}, [], {}
-                self._texts = message["texts"]
-                self._take_rows(zip(columns["task"], columns["ended"], columns["name"], strict=True))
-                self.state, self.problem = message["state"], message["problem"]
-            case "attempts":
-                self._texts += message["texts"]
-                self._take_rows((row[0], row[5], row[9]) for row in message["rows"])
-            case "state":
-                self.state = message["state"]
-            case "problem":
-                self.problem = message["problem"]
-        self.logs = {log["node"]: log for log in message.get("logs", self.logs.values())}
-        self.leaders = [one["leader"] for one in message.get("elections", ())] or self.leaders
-        self.raft += [event["message"] for event in message.get("raft", message.get("events", ()))]
-        self.failed |= {int(task): reason for task, reason in message.get("reasons", {}).items()}
-        self.titles |= {int(task): title for task, title in message.get("titles", {}).items()}
-
-    def _take_rows(self, rows: Any) -> None:
-        for task, ended, name in rows:
-            self.names[task] = self._texts[name]
-            if ended:
-                self.ended[task] = self.ended.get(task, 0) + 1
-
-
-def submit(cluster: ThreadedCluster, count: int) -> list[str]:
-    """Submit tasks, and return their ids."""
-    first = len(cluster.tasks) + 1
-    cluster.submit(count=count)
-    return [f"t{first + number}" for number in range(count)]
-
-
-@asynccontextmanager
-async def feed_of(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], Page]]]:
-    """Yield a feed of the cluster, and a function that opens a page."""
-    async with client_of(cluster) as client, AsyncExitStack() as stack:
-        feed = Feed(client, "farm")
-
-        def open_page() -> Page:
-            messages = feed.messages()
-            stack.push_async_callback(messages.aclose)
-            return Page(messages)
-
-        yield feed, open_page
+from tests.support.waiting import eventually
 
 
 async def test_later_jobs_do_not_hide_an_unfinished_one(

@@ -16,10 +16,10 @@ import pytest
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import create_replay_app
 from raftctl.dashboard.standalone import MODULE_OVERRIDES, STATIC_DIR, build_replay_html, bundle_modules
-from tests.raftctl.dashboard.test_feed import Page, feed_of, submit
-from tests.raftctl.dashboard.test_server import HOST, PORT, TOKEN, Browser
+from tests.raftctl.dashboard.fake_browser import HOST, PORT, TOKEN, Browser
+from tests.raftctl.dashboard.fake_page import Page, feed_of, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 TIMEOUT_S = 30.0
 

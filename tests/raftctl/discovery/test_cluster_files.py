@@ -15,21 +15,14 @@ from msgspec.structs import replace
 from raftctl.cluster import join_files, ports
 from raftctl.discovery import cluster_files, locks
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
-from raftctl.discovery.cluster_record import FORMAT, ClusterOptions, ClusterRecord, NodeRecord
+from raftctl.discovery.cluster_record import FORMAT, NodeRecord
 from raftctl.discovery.process import ProcessIdentity
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.security.certificates import create_signer
+from tests.raftctl.discovery.samples import RECORD
 
-RECORD = ClusterRecord(
-    name="c",
-    cluster_id="00000000000000aa",
-    created_at="2026-11-24T00:00:00.000000Z",
-    options=ClusterOptions(slots=2, allow=("shell",)),
-    nodes=(NodeRecord("n1", "0000000000000001", 4001), NodeRecord("n2", "0000000000000002", 4002)),
-    complete=False,
-)
 COMPLETE = replace(RECORD, complete=True)
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftctl.discovery import process
 from raftctl.discovery.process import ProcessState
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 SLEEPER = (sys.executable, "-S", "-c", "import signal; signal.pause()")
 MARK = "RAFTCTL_TEST_MARK"

@@ -39,8 +39,9 @@ from raftd.tasks import surroundings
 from raftd.wire.proto_mapper import parse_id
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignoring_load
-from tests.support import eventually, free_port
 from tests.support.certificates import TOKEN, member_file, signer_of, write_join_file
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 T = TypeVar("T")
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import threading
+from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl.cli.dispatch import run
 from raftctl.discovery import last
+from raftd.security import join_file
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
@@ -42,7 +47,24 @@ class Shell:
         return Ran(code, said.out, said.err)
 
 
-@pytest.fixture
-def shell(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
-    """Return a shell for the fixture `cluster`."""
-    return Shell(cluster, capsys)
+Raftctl = Callable[..., Ran]
+
+
+def use_invitation(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
+    """Replace the join file of the shell by that of a new invitation."""
+    token = cluster.invite(name, role).token
+    content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
+    join_file.write(Path(joined), content, replace=True)
+
+
+class BackgroundCommand:
+    """A command that runs in a thread, so that the test can act meanwhile."""
+
+    def __init__(self, shell: Shell, *words: str) -> None:
+        self._ran: list[Ran] = []
+        self._thread = threading.Thread(target=lambda: self._ran.append(shell(*words)), daemon=True)
+        self._thread.start()
+
+    def result(self) -> Ran:
+        self._thread.join(20)
+        return self._ran[0]

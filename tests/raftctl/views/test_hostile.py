@@ -17,8 +17,8 @@ from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
 from raftctl.views.style import SafeConsole
-from tests.raftctl.base.test_text import is_control
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
+from tests.support.terminal import is_control
 
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e\udce9[red][link=file:///]:smile:"
 

@@ -4,84 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from raftd.app.bootstrap_check import confirm_first_start
-from raftd.base.config import NodeConfig
-from raftd.errors import PeerUnreachable, Unavailable
-from raftd.security.join_file import read
-from raftd.services.startup import StartupServer
+from raftd.errors import PeerUnreachable
 from raftd.storage.errors import LostStore
 from raftd.storage.start_history import Start
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import fetch_latest_start
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
-from tests.support import eventually, free_port, free_ports
-from tests.support.certificates import member_node, write_join_file
-
-CLUSTER = 0xC1
-PORTS = 3
-
-
-class Machines:
-    """Three machines that start for the first time."""
-
-    def __init__(self, path: Path) -> None:
-        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(PORTS)]
-        self.founders = [f"n{number}={number}@{address}" for number, address in enumerate(self.addresses, 1)]
-        self._path = path
-
-    def config(self, number: int, listen: str = "") -> NodeConfig:
-        address = self.addresses[number - 1]
-        return NodeConfig(
-            self._path / f"n{number}",
-            name=f"n{number}",
-            join_file=write_join_file(self._path / f"n{number}.join", CLUSTER, f"n{number}", self.founders),
-            listen=listen or address,
-            advertise=address,
-        )
-
-    def start(self, number: int, listen: str = "") -> asyncio.Task[None]:
-        config = self.config(number, listen)
-        return asyncio.create_task(confirm_first_start(config, read(config.join_file)))
-
-    def member(
-        self,
-        number: int,
-        *,
-        knows: dict[int, Start] | None = None,
-        stores: tuple[int, ...] = (1, 2, 3),
-        removed: tuple[int, ...] = (),
-    ) -> StartupServer:
-        """Return a member that knows these starts, and that names these stores as members."""
-        members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
-        starts = knows or {}
-        address = self.addresses[number - 1]
-        return StartupServer(
-            address,
-            member_node(CLUSTER, number, f"n{number}"),
-            FaultTable(f"n{number}", None),
-            lambda store: starts.get(store, Start()),
-            lambda: members,
-            removed,
-            lambda: Unavailable("it waits"),
-        )
-
-
-@asynccontextmanager
-async def serving(*members: StartupServer) -> AsyncIterator[None]:
-    for member in members:
-        await member.start()
-    try:
-        yield
-    finally:
-        for member in members:
-            await member.stop(0.5)
+from tests.raftd.app.machines import CLUSTER, PORTS, Machines, serving
+from tests.support.certificates import member_node
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

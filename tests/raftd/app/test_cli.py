@@ -28,8 +28,8 @@ from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from raftd.security.join_file import WORKER
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.support import free_port
 from tests.support.certificates import write_join_file
+from tests.support.ports import free_port
 
 CLUSTER = 0xC1
 MEMBER = "n1=1@127.0.0.1:7401"

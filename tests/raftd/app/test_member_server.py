@@ -6,8 +6,7 @@ import asyncio
 import errno
 import json
 import shutil
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir
+from raftd.app.bootstrap import create_joining_dir
 from raftd.app.components import NodeComponents
 from raftd.app.credentials import renewal_loop
 from raftd.app.member_server import MemberServer
@@ -42,47 +41,14 @@ from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
 from raftd.storage.identity import Identity
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
+from tests.raftd.app.members import SEGMENT_BYTES, fatal, founded, opened, running
 from tests.raftd.scheduler.world import INVITE_WORKERS
-from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, failure_of
-from tests.support import eventually, free_ports, put_back
+from tests.raftd.services.servers import CLUSTER, channel_of, failure_of
 from tests.support.certificates import worker_node, write_join_file
+from tests.support.host_faults import roll_back_directory
+from tests.support.ports import free_ports
+from tests.support.waiting import eventually
 from tests.verification.sim.disk import SimulatedDisk
-
-SEGMENT_BYTES = 256 * 1024
-
-
-class Failed(Exception):
-    """The node reported that it cannot continue."""
-
-
-def fatal(error: BaseException) -> None:
-    raise Failed(str(error)) from error
-
-
-def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
-    """Return the settings of n1 in a new cluster of this many nodes. The other nodes are never started."""
-    ports = free_ports(founders)
-    members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
-    create_bootstrap_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
-    file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
-    listen = f"127.0.0.1:{ports[0]}"
-    changes.setdefault("slots", 1)
-    return NodeConfig(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
-
-
-def opened(config: NodeConfig) -> DataDirectory:
-    return DataDirectory.open(str(config.data_dir), segment_bytes=config.segment_bytes)
-
-
-@asynccontextmanager
-async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
-    server = MemberServer(config, opened(config), fatal)
-    await server.start()
-    try:
-        async with channel_to(config.listen) as channel:
-            yield server, SchedulerStub(channel)
-    finally:
-        await asyncio.wait_for(server.stop(), 30)
 
 
 async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: Path) -> None:
@@ -283,7 +249,7 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
     async with running(config) as (server, _):
         await eventually(lambda: server.member.slots_ready, 30, "an even later incarnation is recorded")
     counter.write_bytes(old)
-    put_back(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
+    roll_back_directory(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
     ended: list[BaseException] = []
     server = MemberServer(config, opened(config), ended.append)
     await server.start()
@@ -343,7 +309,7 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
         shutil.copytree(second.data_dir, tmp_path / "saved")
         async with running(second) as (newcomer, _):
             await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
-        put_back(tmp_path / "saved", second.data_dir)
+        roll_back_directory(tmp_path / "saved", second.data_dir)
         ended: list[BaseException] = []
         server = MemberServer(second, opened(second), ended.append)
         await server.start()

@@ -17,7 +17,7 @@ from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKin
 from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import UnconfirmedCopy
 from raftd.storage.start_history import Start
-from tests.raftd.app.test_bootstrap_check import CLUSTER, Machines, serving
+from tests.raftd.app.machines import CLUSTER, Machines, serving
 
 SEGMENT_BYTES = 256 * 1024
 

@@ -12,8 +12,8 @@ import pytest
 from raftd.app import startup_retry
 from raftd.base.config import load
 from raftd.security.join_file import WORKER, read
-from tests.support import eventually
 from tests.support.certificates import write_join_file
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(

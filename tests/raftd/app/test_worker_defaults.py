@@ -16,8 +16,8 @@ from raftd.base.config import NodeConfig, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
 from raftd.slot.syscalls import boottime_ms
-from tests.support import free_port
 from tests.support.certificates import write_join_file
+from tests.support.ports import free_port
 
 
 @pytest.fixture(autouse=True)

@@ -32,10 +32,11 @@ from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.channels import NODE_KEY, RemoteNode
 from raftd.transport.peer_client import RpcFailed
-from tests.raftd.app.test_member_server import fatal, founded, running
+from tests.raftd.app.members import fatal, founded, running
 from tests.raftd.services.servers import channel_to, failure_of
-from tests.support import eventually, free_port
 from tests.support.certificates import TOKEN, write_join_file
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 CLUSTER = 0xC1
 

@@ -10,39 +10,15 @@ import pytest
 
 from raftd import __version__
 from raftd.backup.archive import (
-    About,
     check_backup,
     check_replaceable,
     create_backup,
-    encode_manifest,
     encode_member,
-    encode_trailer,
 )
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.blobs.ref import compute_ref
-from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
-from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.read_errors import fail_stat
-
-ABOUT = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
-
-
-def content(*members: bytes) -> bytes:
-    import hashlib
-
-    data = b"".join(members)
-    return data + encode_trailer(hashlib.sha256(data).hexdigest())
-
-
-BLOB = f"blobs/{compute_ref(b'result').digest}"
-STATE = encode_member("state/00000000", b"".join(encode_snapshot(SchedulerWorld().state.freeze())))
-WHOLE = content(
-    encode_manifest(ABOUT),
-    STATE,
-    encode_member(BLOB, b"result"),
-    encode_member("missing", b"cd\nef\n"),
-)
+from tests.support.sample_archive import ABOUT, BLOB, WHOLE, build_archive
 
 
 def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
@@ -82,7 +58,7 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
 def test_a_backup_of_another_format_names_both_versions(number: int, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     about = {"format": number, "version": "0.9.0", "something": "new"}
-    path.write_bytes(content(encode_member("about.json", json.dumps(about).encode())))
+    path.write_bytes(build_archive(encode_member("about.json", json.dumps(about).encode())))
     with pytest.raises(UnknownFormat, match=rf"raftd 0\.9\.0.* raftd {__version__}"):
         check_backup(path)
 

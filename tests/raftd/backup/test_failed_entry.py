@@ -19,7 +19,7 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.errors import EntryFailed
-from tests.raftd.backup.test_recover import SUBMITTED, KilledCluster
+from tests.raftd.backup.killed_cluster import SUBMITTED, KilledCluster
 from tests.raftd.scheduler.world import START_MS, submission
 
 FAILING = SUBMITTED + 5

@@ -11,11 +11,11 @@ from raftd.base.digests import digest_of
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 from tests.raftd.backup.contents import read_contents
-from tests.support import eventually
 from tests.support.threads import frequent_thread_switches
+from tests.support.waiting import eventually
 
 BATCH_TASKS = 200
 BATCHES = 5
@@ -87,7 +87,7 @@ async def assert_replicas_are_equal(cluster: ThreadedCluster) -> None:
 @pytest.mark.timeout(400)
 async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
     with ThreadedCluster(3, snapshot_entries=4, kept_entries=0) as cluster:
-        async with client_of(cluster, TIMEOUT_S) as client:
+        async with make_client(cluster, TIMEOUT_S) as client:
             load = Load(cluster, client, tmp_path)
             load.add_finished_tasks()
             with frequent_thread_switches():

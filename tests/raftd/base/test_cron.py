@@ -1,6 +1,5 @@
 """The dates of cron expressions, and the time zone of this process."""
 
-from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
 
@@ -8,13 +7,7 @@ import pytest
 
 from raftd.base.cron import fire_times, format_timestamp, local_zone
 from raftd.errors import InvalidRequest
-
-BERLIN = "Europe/Berlin"
-SPRING, AUTUMN = "2027-03-28", "2027-10-31"
-
-
-def ms(text: str) -> int:
-    return int(datetime.fromisoformat(text).timestamp()) * 1000
+from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ import pytest
 
 from raftd.base import fd_limits
 from raftd.base.filesystem import RealFileSystem
-from tests.support import no_free_descriptor, wait_until
+from tests.support.host_faults import exhausted_descriptors
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 30
 
@@ -28,7 +29,7 @@ def test_storage_waits_for_a_descriptor(tmp_path: Path, caplog: pytest.LogCaptur
         return fs.read(f"{tmp_path}/old"), fs.listdir(str(tmp_path))
 
     with ThreadPoolExecutor(1) as thread:
-        with no_free_descriptor():
+        with exhausted_descriptors():
             working = thread.submit(work)
             wait_until(lambda: "waiting for a free file descriptor" in caplog.text, DEADLINE_S, "the log")
             assert not working.done()

@@ -14,7 +14,7 @@ from raftd.blobs.ref import SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
 from raftd.errors import DiskFull
 from raftd.scheduler.state.commands import SetDeparting
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 BLOBS = [b"%d" % number * 1000 for number in range(50)]

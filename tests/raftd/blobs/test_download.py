@@ -13,7 +13,7 @@ from raftd.blobs.ref import FRAME_BYTES, BadDigest, compute_ref
 from raftd.errors import BlobNotFound, DiskFull, PeerUnreachable
 from raftd.scheduler.state.model import BlobRecord, BlobRef
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, hold
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 DATA = bytes(range(256)) * (FRAME_BYTES // 100)

@@ -18,7 +18,7 @@ from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import FRAME_BYTES, ContentMismatch, compute_ref, split_frames
 from raftd.errors import BlobNotFound
 from tests.raftd.blobs.fakes import FakeFiles, local_blobs, stream
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 BIG = bytes(range(256)) * (FRAME_BYTES // 100)
 

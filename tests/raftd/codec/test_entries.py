@@ -1,7 +1,5 @@
 """Tests of the encoding of log entries, with golden files of older builds."""
 
-import os
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -82,6 +80,7 @@ from raftd.scheduler.state.model import (
     TaskState,
     encode,
 )
+from tests.raftd.codec.golden_files import golden
 
 TOKEN = FencingToken(2, 2**64 - 1)
 REF = BlobRef("ab" * 32, 12_345)
@@ -188,21 +187,6 @@ GENESIS = Genesis(2**64 - 1, 1, (Member("n1", 1, "127.0.0.1:7001"), Member("w1",
 CHANGE = MembershipChange(
     MembershipChangeKind.ADD_LEARNER, 7, "n7", "127.0.0.1:7007", promote=True, replaces=2
 )
-
-GOLDEN = Path(__file__).parent / "golden"
-
-
-def golden(name: str, data: bytes) -> bytes:
-    """Return the data that the first build of a format wrote; ``data`` if this format was not released yet.
-
-    Never replace an existing golden file, because a released format must stay readable. UPDATE_GOLDEN=1 only adds
-    missing files.
-    """
-    file = GOLDEN / name
-    if "UPDATE_GOLDEN" in os.environ and not file.exists():
-        GOLDEN.mkdir(exist_ok=True)
-        file.write_bytes(data)
-    return file.read_bytes() if file.exists() else data
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))

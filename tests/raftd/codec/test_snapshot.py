@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import (
     encode,
 )
 from raftd.scheduler.state.replicated import State
-from tests.raftd.codec.test_entries import golden
+from tests.raftd.codec.golden_files import golden
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, submission
 

@@ -34,7 +34,7 @@ from raftd.scheduler.state.attach import (
 )
 from raftd.scheduler.state.model import BlobRef, FencingToken, StopReason
 from raftd.slot.resource_limits import NO_LIMITS, ResourceLimits
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 WAIT_S = 30.0
 

@@ -34,7 +34,7 @@ from tests.raftd.executor.fakes import (
     assignment,
     token,
 )
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 WAIT_S = 20.0
 LEASE_MS = 6_000

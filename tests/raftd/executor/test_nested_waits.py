@@ -11,8 +11,8 @@ from raftd.executor import slot_core
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import process_table
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import running_on_slot, slot_pid
-from tests.support import eventually
+from tests.raftd.executor.slot_processes import running_on_slot, slot_pid
+from tests.support.waiting import eventually
 
 
 def said(rig: Rig) -> list[list[int]]:

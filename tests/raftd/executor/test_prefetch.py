@@ -11,9 +11,9 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import slot_pid
-from tests.raftd.slot.test_python import call, rig
-from tests.support import eventually, wait_until
+from tests.raftd.executor.slot_processes import slot_pid
+from tests.raftd.slot.assignments import call, rig
+from tests.support.waiting import eventually, wait_until
 
 
 def wait_for(pipe: Path) -> None:

@@ -2,9 +2,7 @@
 
 import asyncio
 import os
-import select
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,16 +10,23 @@ from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
-from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.frames import StopRequest
-from raftd.slot.syscalls import children, process_table
-from tests.raftd.executor.conftest import Family
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.support import eventually
+from tests.raftd.executor.process_fixtures import Family
+from tests.raftd.executor.slot_processes import (
+    PYTHON,
+    TIDY,
+    interpreters,
+    keeps_first_interpreter,
+    running_on_slot,
+    shell,
+    slot_pid,
+    with_test_kinds,
+)
+from tests.support.waiting import eventually
 
 TREE = str(Path(__file__).parent / "tree.py")
-PYTHON = sys.executable
 
 
 PAIR = """import pathlib, select, sys
@@ -32,10 +37,6 @@ WHO_AM_I = """import os, sys
 mine = {k: v for k, v in os.environ.items() if k.startswith("RAFTD_") and k not in ("RAFTD_SLOT_OF", "RAFTD_PRIORITY")}
 print(sorted(mine.items()), os.environ["COLOUR"], sys.stdin.read(), os.listdir())"""
 
-TIDY = """import signal, sys
-signal.signal(signal.SIGTERM, lambda *_: (print("tidied", flush=True), sys.exit(0)))
-print("up", flush=True)
-signal.pause()"""
 
 STUBBORN = """import signal
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -55,46 +56,6 @@ print("second")"""
 WHERE = """import os, pathlib
 pathlib.Path("file").write_text("x")
 print(os.getcwd(), oct(os.stat(".").st_mode & 0o777))"""
-
-
-def shell(
-    counter: int,
-    code: str,
-    *args: str,
-    payload: bytes = b"",
-    env: dict[str, str] | None = None,
-    array_index: int | None = None,
-) -> Assignment:
-    return assignment(
-        counter, "shell", PYTHON, "-S", "-c", code, *args, payload=payload, env=env, array_index=array_index
-    )
-
-
-def slot_pid(rig: Rig, index: int = 0) -> int:
-    return rig.executor._pool._links[index].pid
-
-
-def interpreters(rig: Rig, index: int = 0) -> set[int]:
-    """Return the process ids of the interpreters that a slot has, idle ones included."""
-    return children(slot_pid(rig, index), process_table())
-
-
-def keeps_first_interpreter(rig: Rig) -> bool:
-    """Return whether the first interpreter that a slot has started still exists."""
-    return any((rig.config.node.data_dir / "work").glob("*/python-1"))
-
-
-async def running_on_slot(rig: Rig, counter: int) -> None:
-    """Wait until a slot's process has begun an attempt."""
-
-    def there() -> bool:
-        attempt = rig.find_running(token(counter))
-        if attempt is None or not attempt.started_at_ms:
-            return False
-        link = rig.executor._pool._links.get(attempt.slot)
-        return link is not None and not select.select([link.queue._reader], [], [], 0)[0]
-
-    await eventually(there, WAIT_S, f"{counter} to be on its slot")
 
 
 async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
@@ -498,9 +459,3 @@ async def test_context_identifies_the_attempt_in_all_threads(tmp_path: Path) -> 
         before = interpreters(rig)
         await rig.run(assignment(8, "test-who"))
         assert interpreters(rig) == before != set()
-
-
-def with_test_kinds() -> dict[str, str]:
-    """Return environment variables with which slots find the task kinds in ``plugin``, as if they were installed."""
-    plugin = str(Path(__file__).parent / "plugin")
-    return {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}

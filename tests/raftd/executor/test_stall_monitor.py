@@ -18,8 +18,8 @@ from raftd.executor.stall_monitor import StallMonitor
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.resource_limits import sleeping_trees_cpu_ms
 from tests.raftd.executor.fakes import Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import with_test_kinds
-from tests.support import eventually, wait_until
+from tests.raftd.executor.slot_processes import with_test_kinds
+from tests.support.waiting import eventually, wait_until
 
 WAITS = "print('up', flush=True); import signal; signal.pause()"
 WORKS = "print('up', flush=True)\nwhile True: sum(range(1000))"

@@ -25,10 +25,10 @@ from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, S
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
-from tests.raftd.executor.conftest import Family
 from tests.raftd.executor.fakes import Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import running_on_slot
-from tests.support import eventually, wait_until
+from tests.raftd.executor.process_fixtures import Family
+from tests.raftd.executor.slot_processes import running_on_slot
+from tests.support.waiting import eventually, wait_until
 
 TREE = str(Path(__file__).parent / "tree.py")
 DRIVER = "tests.raftd.executor.driver"

@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import BlobRef, TaskSpec
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
 from tests.raftd.scheduler.world import submission
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 

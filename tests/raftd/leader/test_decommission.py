@@ -13,7 +13,7 @@ from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.rules.blob_records import remove_holder
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, hold
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4")
 DONE = DecommissionProgress(True, 0)

@@ -34,7 +34,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection, TaskChanged
-from tests.raftd.base.test_cron import AUTUMN, BERLIN, SPRING, ms
+from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT
 

@@ -18,9 +18,9 @@ from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskSt
 from raftd.scheduler.state.replies import Accepted
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.test_raft_node import submit
+from tests.raftd.node.proposals import submit
 from tests.raftd.scheduler.world import submission
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 async def submitted(member: Member, request_id: str) -> int:

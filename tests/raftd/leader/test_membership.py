@@ -22,7 +22,7 @@ from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKin
 from raftd.scheduler.state.members import MemberRecord, Standing
 from raftd.scheduler.state.replicated import State
 from tests.raftd.node.cluster import NothingToCopy
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
 

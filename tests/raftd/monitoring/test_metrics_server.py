@@ -18,7 +18,7 @@ from raftd.monitoring.metrics import MAX_KIND_LABELS, OTHER, cap_kinds, certific
 from raftd.monitoring.metrics_server import Metrics, MetricsServer, gauge, histograms
 from raftd.security.certificates import create_key, create_signer, issue, public_key, read_validity
 from raftd.security.tls import CertificateSubject
-from tests.support import free_port
+from tests.support.ports import free_port
 
 
 @asynccontextmanager

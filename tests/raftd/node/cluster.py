@@ -51,8 +51,8 @@ from raftd.transport.channels import RemoteNode
 from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.node.snapshot_files import MemoryFiles, Streams
 from tests.raftd.storage.memory import MemoryDirectory
-from tests.support import eventually
 from tests.support.certificates import simulated_node
+from tests.support.waiting import eventually
 
 CLUSTER_ID = 0xC1
 TICK_MS = 10

@@ -11,7 +11,7 @@ from raftd.node.blob_directory import AppliedDirectory
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import BlobRef
 from tests.raftd.node.cluster import MemberCluster
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 REF = BlobRef("ab" * 32, 200_000)
 

@@ -11,8 +11,8 @@ from raftd.errors import OutcomeUnknown
 from raftd.leader.leases import ClientLeases
 from raftd.node.clock import TIMESTAMP_INTERVAL_MS
 from tests.raftd.node.cluster import Member, MemberCluster
-from tests.raftd.node.test_raft_node import a_submit, register
-from tests.support import eventually
+from tests.raftd.node.proposals import make_submit, register
+from tests.support.waiting import eventually
 
 LATENCY_MS = 1_000
 """The clock of a follower lags by the time that an entry takes to arrive: milliseconds, or more on a busy machine."""
@@ -26,7 +26,7 @@ async def test_an_idle_cluster_keeps_its_time_over_a_restart() -> None:
     """If the only node restarts after half an hour, a delay of one hour must not start again."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register(), a_submit("a", delay_ms=3_600_000)], timeout=10)
+        await leader.node.propose([register(), make_submit("a", delay_ms=3_600_000)], timeout=10)
         began_ms = leader.cluster_clock.now_ms()
         for stamps in range(1, 11):
             leader.clock.shift_ms += TIMESTAMP_INTERVAL_MS
@@ -67,7 +67,7 @@ async def test_a_new_leader_loses_no_time_over_an_entry_of_the_old_one() -> None
         await cluster.agree()
         followers = [member for member in cluster.members if member is not old]
         cluster.wire.cut |= {(member.store_id, old.store_id) for member in followers}
-        left_over = asyncio.create_task(old.node.propose([a_submit("left over")], timeout=10))
+        left_over = asyncio.create_task(old.node.propose([make_submit("left over")], timeout=10))
         index = old.node.status().last_index + 1
         await eventually(
             lambda: all(member.node.status().last_index >= index for member in followers), 10, "the entry"

@@ -52,8 +52,8 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
 )
 from tests.raftd.node.cluster import MemberCluster
-from tests.raftd.scheduler.rules.test_submit_batching import numbered
-from tests.support import eventually
+from tests.raftd.scheduler.rules.submissions import numbered_submissions
+from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
 NOON_MS = 1_800_000_000_000
@@ -153,7 +153,7 @@ async def test_each_merged_submission_counts_towards_the_limit_of_an_entry() -> 
     book = ProposalTracker()
     for _ in range(3):
         proposal = a_proposal()
-        proposal.commands = tuple(merge_submits(numbered(MAX_CLIENT_COMMANDS // 2)))
+        proposal.commands = tuple(merge_submits(numbered_submissions(MAX_CLIENT_COMMANDS // 2)))
         book.add(proposal)
     assert [len(book.dequeue(0)) for _ in range(3)] == [2, 1, 0]
 

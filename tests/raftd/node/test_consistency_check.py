@@ -18,8 +18,8 @@ from raftd.node.consistency_check import ConsistencyChecker, code_version
 from raftd.scheduler.state.commands import Command, CompareStates
 from raftd.storage.errors import StateDiverged
 from tests.raftd.node.cluster import Member, MemberCluster
-from tests.raftd.node.test_raft_node import propose_somewhere
-from tests.support import eventually
+from tests.raftd.node.proposals import propose_somewhere
+from tests.support.waiting import eventually
 
 
 class Comparisons(dict[int, ConsistencyChecker]):

@@ -26,8 +26,8 @@ from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.replies import Accepted, Effect, Rejection
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.test_raft_node import a_submit, register, submit
-from tests.support import eventually
+from tests.raftd.node.proposals import make_submit, register, submit
+from tests.support.waiting import eventually
 
 
 def later_term(member: Member) -> AppendEntriesReply:
@@ -59,7 +59,7 @@ async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_app
 
         async def ask() -> object:
             leader.node.loop.deliver([later_term(leader)])
-            return await leader.node.propose([a_submit("a")], timeout=10)
+            return await leader.node.propose([make_submit("a")], timeout=10)
 
         with pytest.raises(Unavailable) as caught:
             await ask()
@@ -115,7 +115,7 @@ async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         waiting = [
-            asyncio.create_task(leader.node.propose([a_submit("a")], timeout=50)),
+            asyncio.create_task(leader.node.propose([make_submit("a")], timeout=50)),
             asyncio.create_task(leader.node.read_barrier(timeout=50)),
         ]
         await eventually(lambda: leader.node.status().pending_reads, 10, "both calls are waiting")
@@ -125,7 +125,7 @@ async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
         assert isinstance(write, OutcomeUnknown)
         assert isinstance(read, ShuttingDown)
         with pytest.raises(ShuttingDown):
-            await leader.node.propose([a_submit("b")], timeout=1)
+            await leader.node.propose([make_submit("b")], timeout=1)
 
 
 async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> None:
@@ -147,7 +147,7 @@ async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         with pytest.raises(DeadlinePassed):
-            await leader.node.propose([a_submit("late")], timeout=0)
+            await leader.node.propose([make_submit("late")], timeout=0)
         await leader.node.read_barrier(timeout=10)
         assert leader.state.requests.get("late") is None
 
@@ -246,7 +246,7 @@ async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> 
         term = leader.node.status().term
         flood = [
             asyncio.create_task(
-                leader.node.propose([a_submit(f"f{call}-{n}") for n in range(500)], timeout=120)
+                leader.node.propose([make_submit(f"f{call}-{n}") for n in range(500)], timeout=120)
             )
             for call in range(60)
         ]
@@ -279,7 +279,7 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
 
         monkeypatch.setattr(leader.node.loop, "durable", durable)
         monkeypatch.setattr(leader.storage, "submit", block_until_written)
-        await leader.node.propose([a_submit("x")], timeout=60)
+        await leader.node.propose([make_submit("x")], timeout=60)
         assert not leader.raw.status().transfer_target
         assert leader.node.is_leader
 
@@ -291,12 +291,12 @@ async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted
         used = quota.limit_bytes * 4 // 5
         quota.bytes += used
         with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as refused:
-            await leader.node.propose([a_submit("one")], timeout=10)
+            await leader.node.propose([make_submit("one")], timeout=10)
         assert refused.value.retryable
         (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
         assert isinstance(reply, Rejection)
         quota.bytes -= used
-        await leader.node.propose([a_submit("one")], timeout=10)
+        await leader.node.propose([make_submit("one")], timeout=10)
 
 
 async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends() -> None:
@@ -348,7 +348,7 @@ async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it
     async with MemberCluster(3, tick_ms=tick_ms) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
-        await leader.node.propose([register(), a_submit("a")], timeout=10)
+        await leader.node.propose([register(), make_submit("a")], timeout=10)
         status = leader.node.status()
         await eventually(lambda: follower.node.status().last_index >= status.last_index, 10, "the entry")
         slept = follower.raw.quiet_ticks()

@@ -4,7 +4,7 @@ import time
 
 from raftd.node.clock import LoopLag, SystemClock, Ticker
 from tests.raftd.node.cluster import MemberCluster
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 
 def test_the_maximum_delay_is_reported_for_two_windows() -> None:

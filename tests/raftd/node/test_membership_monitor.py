@@ -21,8 +21,8 @@ from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged
 from raftd.transport.channels import RemoteNode
-from tests.support import eventually
 from tests.support.certificates import simulated_node
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(autouse=True)

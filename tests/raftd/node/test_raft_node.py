@@ -3,42 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
-from raftd.scheduler.rules.request_ids import request_digest
-from raftd.scheduler.state.commands import Expire, RegisterNode, Submit
-from raftd.scheduler.state.model import NodeRole, TaskSpec
-from raftd.scheduler.state.replies import Accepted, Reply
-from tests.raftd.node.cluster import Member, MemberCluster
-from tests.support import eventually
-
-
-def a_submit(request_id: str, **changes: Any) -> Submit:
-    spec = TaskSpec(kind="noop", **changes)
-    return Submit(request_id, request_digest(spec, None), 0, spec)
-
-
-def register(name: str = "n1", store_id: int = 1, incarnation: int = 1) -> RegisterNode:
-    return RegisterNode(name, store_id, incarnation, NodeRole.VOTER, 1, (), ("noop",), "127.0.0.1:1")
-
-
-async def submit(member: Member, request_id: str) -> Reply:
-    (reply,) = await member.node.propose([a_submit(request_id)], timeout=10)
-    return reply
-
-
-async def propose_somewhere(cluster: MemberCluster, request_id: str) -> Reply:
-    """Retry under the same request id until a leader answers, as the SDK does."""
-    while True:
-        leader = await cluster.leader()
-        try:
-            (_, reply) = await leader.node.propose([register(), a_submit(request_id)], timeout=10)
-        except Unavailable:
-            continue
-        return reply
+from raftd.scheduler.state.commands import Expire
+from raftd.scheduler.state.replies import Accepted
+from tests.raftd.node.cluster import MemberCluster
+from tests.raftd.node.proposals import make_submit, propose_somewhere, register, submit
+from tests.support.waiting import eventually
 
 
 async def test_one_node_accepts_a_task() -> None:
@@ -116,7 +89,7 @@ async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         other = await cluster.leader(but=leader.store_id)
-        (again,) = await other.node.propose([a_submit("same")], timeout=10)
+        (again,) = await other.node.propose([make_submit("same")], timeout=10)
         assert isinstance(first, Accepted)
         assert isinstance(again, Accepted)
         assert again.duplicate
@@ -131,7 +104,7 @@ async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
         lost = asyncio.gather(submit(old, "lost"), old.node.read_barrier(timeout=10), return_exceptions=True)
         await eventually(lambda: old.node.status().pending_reads, 10, "both calls are waiting")
         new = await cluster.leader(but=old.store_id)
-        await new.node.propose([a_submit("kept")], timeout=10)
+        await new.node.propose([make_submit("kept")], timeout=10)
         write, read = await lost
         assert isinstance(write, RaftdError)
         assert isinstance(read, RaftdError)
@@ -173,6 +146,6 @@ async def test_without_a_quorum_requests_fail_in_time_and_work_again_later() -> 
         for member in others:
             await member.stop()
         with pytest.raises(Unavailable):
-            await leader.node.propose([a_submit("alone")], timeout=0.2)
+            await leader.node.propose([make_submit("alone")], timeout=0.2)
         cluster.start(others[0].store_id)
         assert isinstance(await propose_somewhere(cluster, "together"), Accepted)

@@ -39,10 +39,10 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from raftd.storage.errors import CorruptStore, StorageFull
 from tests.raftd.node.cluster import Member, MemberCluster
+from tests.raftd.node.proposals import propose_somewhere, register
 from tests.raftd.node.snapshot_files import BytesReader
-from tests.raftd.node.test_raft_node import propose_somewhere, register
 from tests.raftd.scheduler import invariants
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 EAGER = NodeConfig(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftd.node.slow_elections import VoteDelayer
 from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVoteReply
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 class Network:

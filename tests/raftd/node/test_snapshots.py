@@ -21,7 +21,7 @@ from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Genesis, Member
 from tests.raftd.node.snapshot_files import MemoryFiles
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 CONFIGURATION = Configuration((1, 2, 3))
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.node.clock import ElapsedTicks, Ticker
 from tests.raftd.node.cluster import ShiftedClock
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 TICK_MS = 1_000_000
 """A tick is so long that none passes unless the test moves the clock."""

@@ -1,5 +1,5 @@
-"""These tests run a real executor, so they have the fixtures of its tests."""
+"""Fixtures for tests that run a real executor."""
 
-from tests.raftd.executor.conftest import _no_process_is_left, family
+from tests.raftd.executor.process_fixtures import _no_process_is_left, family
 
 __all__ = ["_no_process_is_left", "family"]

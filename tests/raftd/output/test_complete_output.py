@@ -12,7 +12,7 @@ from raftd.output import store as logs_module
 from raftd.output.store import AttemptOutput, OutputReader, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import Rig, assignment, token
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 LIMIT = 2048
 UNREAD = 20_000

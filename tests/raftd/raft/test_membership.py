@@ -14,7 +14,7 @@ from raftd.raft.membership import (
 )
 from raftd.raft.types import Configuration
 from tests.raftd.raft.changes import change_of, decode_change, encode_change
-from tests.raftd.raft.test_quorum import quorums
+from tests.raftd.raft.quorums import quorums
 
 NODE = st.integers(1, 6)
 CONFIGURATIONS = st.builds(

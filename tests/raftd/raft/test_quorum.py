@@ -1,12 +1,11 @@
 """Counting of majorities, checked against a function that tries every quorum."""
 
-from itertools import combinations
-
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.raft.quorum import VoteResult, committed_index, has_quorum, majority, vote_result
 from raftd.raft.types import Configuration
+from tests.raftd.raft.quorums import quorums
 
 NODES = st.sets(st.integers(1, 9), min_size=1, max_size=7)
 CONFIGURATIONS = st.builds(
@@ -14,14 +13,6 @@ CONFIGURATIONS = st.builds(
     NODES,
     NODES | st.just(set[int]()),
 )
-
-
-def quorums(configuration: Configuration) -> list[set[int]]:
-    """Return every set of voters that is a majority, in both halves of a joint configuration."""
-    sides = [set(side) for side in (configuration.voters, configuration.outgoing) if side]
-    voters = configuration.all_voters()
-    subsets = [set(c) for size in range(len(voters) + 1) for c in combinations(voters, size)]
-    return [subset for subset in subsets if all(2 * len(subset & side) > len(side) for side in sides)]
 
 
 @given(CONFIGURATIONS, st.data())

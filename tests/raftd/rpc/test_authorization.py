@@ -13,11 +13,11 @@ from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.wire.stream import Stream
-from tests.raftd.services.admin.test_invitations import invite
+from tests.raftd.services.admin.invitations import invite
 from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.test_service import ready
+from tests.raftd.services.scheduler.requests import ready
 from tests.raftd.services.servers import channel_to, failure_of
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 async def uninvite(leader: ServedMember) -> None:

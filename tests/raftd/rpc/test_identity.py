@@ -19,7 +19,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
 from raftd.transport.member_client import GrpcMemberClient
-from tests.raftd.rpc.test_server import N2, peer_metadata
+from tests.raftd.rpc.callers import N2, peer_metadata
 from tests.raftd.services.servers import channel_of, channel_to, failure_of, make_host, serving
 
 Code = grpc.StatusCode

@@ -15,8 +15,7 @@ from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal, current_principal
 from raftd.transport.channels import USER_KEY, rpc_metadata
 from raftd.transport.peer_client import CALLER_KEY
-from tests.raftd.rpc.authentication.test_attempt_tokens import ATTEMPT
-from tests.raftd.rpc.test_server import N2
+from tests.raftd.rpc.callers import ATTEMPT, N2
 from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, empty_answers, make_host, serving
 from tests.support.certificates import worker_node
 

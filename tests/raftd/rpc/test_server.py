@@ -20,20 +20,13 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import anonymous_limits
-from raftd.transport.channels import RemoteNode, rpc_metadata
-from tests.raftd.services.servers import CLUSTER, channel_of, channel_to, failure_of, make_host, serving
-from tests.support import eventually
-from tests.support.certificates import TOKEN, member_node
+from tests.raftd.rpc.callers import N2, N3, peer_metadata
+from tests.raftd.services.servers import channel_of, channel_to, failure_of, make_host, serving
+from tests.support.certificates import TOKEN
+from tests.support.waiting import eventually
 
 SERVICES = ("raftd.v1.Scheduler", "raftd.v1.Admin", "raftd.v1.Blobs", "raftd.v1.Consensus")
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
-N2, N3 = member_node(CLUSTER, 2, "n2"), member_node(CLUSTER, 3, "n3")
-
-
-def peer_metadata(
-    name: str = "n2", store_id: int = 2, *, cluster: int = CLUSTER, receiver: int = 1
-) -> tuple[tuple[str, str], ...]:
-    return rpc_metadata(member_node(cluster, store_id, name), RemoteNode("n1", receiver, ""))
 
 
 def health_stub(channel: grpc.aio.Channel) -> Any:

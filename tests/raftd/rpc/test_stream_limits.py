@@ -18,8 +18,8 @@ from raftd.rpc import stream_limits
 from raftd.security.tls import cluster_name
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
-from tests.support import eventually
 from tests.support.certificates import signer_of
+from tests.support.waiting import eventually
 
 LARGE = 200_000
 """More than gRPC sends to a client that does not read."""

@@ -83,6 +83,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replicated import State
+from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (
     GENESIS,
     START_MS,
@@ -670,3 +671,17 @@ class Historian:
             random.choice((0, 1, _U32)),
             FencingToken(random.choice((0, 1, _U64)), _U64),
         )
+
+
+def founded() -> StateMachine:
+    machine = StateMachine(State(SMALL))
+    machine.apply_genesis(1, GENESIS)
+    return machine
+
+
+def history_digest(seed: int, length: int) -> str:
+    """Return the digest of the state after a history."""
+    machine, historian = founded(), Historian(seed)
+    for index in range(2, length + 2):
+        play(machine, index, historian.entry(machine.state))
+    return invariants.state_hash(machine.state)

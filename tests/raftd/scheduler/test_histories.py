@@ -28,17 +28,20 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
 from tests.raftd.scheduler import invariants
-from tests.raftd.scheduler.histories import SMALL, Change, Historian, lengths, play, reread, seeds
-from tests.raftd.scheduler.world import GENESIS, SchedulerWorld
+from tests.raftd.scheduler.histories import (
+    Change,
+    Historian,
+    founded,
+    history_digest,
+    lengths,
+    play,
+    reread,
+    seeds,
+)
+from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
 ROOT = Path(__file__).parents[3]
-
-
-def founded() -> StateMachine:
-    machine = StateMachine(State(SMALL))
-    machine.apply_genesis(1, GENESIS)
-    return machine
 
 
 @given(seeds, lengths)
@@ -133,19 +136,11 @@ def test_a_frozen_state_does_not_change_when_entries_are_applied(seed: int, leng
     assert invariants.state_hash(decode_snapshot(written)) == then
 
 
-def digest_of(seed: int, length: int) -> str:
-    """Return the digest of the state after a history. The next test also calls this function in other processes."""
-    machine, historian = founded(), Historian(seed)
-    for index in range(2, length + 2):
-        play(machine, index, historian.entry(machine.state))
-    return invariants.state_hash(machine.state)
-
-
 @pytest.mark.ci
 def test_processes_with_different_hash_seeds_have_the_same_state() -> None:
-    digests = {digest_of(2024, 200)}
+    digests = {history_digest(2024, 200)}
     environment = {**os.environ, "PYTHONHASHSEED": "77", "PYTHONPATH": str(ROOT)}
-    code = "from tests.raftd.scheduler.test_histories import digest_of; print(digest_of(2024, 200))"
+    code = "from tests.raftd.scheduler.histories import history_digest; print(history_digest(2024, 200))"
     digests.add(
         subprocess.run(
             [sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True

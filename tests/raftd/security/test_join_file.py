@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,8 @@ from raftd.errors import ConfigError, UnknownFormat
 from raftd.security.certificates import Signer, create_key, issue, public_key
 from raftd.security.join_file import JoinFile, prepare, read, write
 from raftd.security.tls import CertificateSubject
-from tests.raftd.security.test_certificates import NOW
+
+NOW = datetime.now(UTC)
 
 HOSTS = ("m1:7411", "m2.example.org:7411", "m3:7411")
 

@@ -43,8 +43,8 @@ from raftd.transport.peer_client import PeerClient
 from tests.raftd.node.cluster import CLUSTER_ID, Member, MemberCluster
 from tests.raftd.services.servers import FakeBlobs, FakeStores, channel_of, channel_to, no_starts
 from tests.raftd.transport.partitions import OwnFaults
-from tests.support import free_port
 from tests.support.certificates import member_file, member_node, worker_node
+from tests.support.ports import free_port
 
 STARTED_AT_MS = 1_700_000_000_000
 

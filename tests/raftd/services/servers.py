@@ -36,8 +36,8 @@ from raftd.storage.start_history import StartHistory
 from raftd.transport.channels import LocalNode, RemoteNode, open_channel
 from raftd.transport.peer_client import PeerClient
 from tests.raftd.transport.partitions import OwnFaults
-from tests.support import free_port
 from tests.support.certificates import TOKEN, member_node, signer_of
+from tests.support.ports import free_port
 from tests.verification.sim.disk import SimulatedDisk
 
 CLUSTER = 0xC1

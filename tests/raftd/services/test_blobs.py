@@ -38,7 +38,7 @@ from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
 from tests.raftd.blobs.fakes import hold, local_blobs
 from tests.raftd.services.servers import Host, channel_of, channel_to, failure_of, make_host, serving
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
 DATA = bytes(range(256)) * 2_500  # needs several messages

@@ -33,8 +33,8 @@ from tests.raftd.services.servers import (
     once,
     serving,
 )
-from tests.support import eventually
 from tests.support.certificates import member_node
+from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
 

@@ -18,10 +18,10 @@ from raftd.wire.stream import Stream
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.test_service import STALE, a_task, ready, submit
+from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
 from tests.support.certificates import worker_node
+from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
 
@@ -99,16 +99,16 @@ async def test_a_follower_refuses_executors(tmp_path: Path) -> None:
 async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_calls(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         old, executor = await ready(served)
-        await submit(old, a_task("before"))
+        await submit(old, make_task("before"))
         served.cluster.wire.isolate(old.member.store_id)
         last_index = old.member.node.status().last_index
         write = asyncio.ensure_future(
-            failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[a_task("lost")]), timeout=20))
+            failure_of(old.stub.Submit(pb.SubmitRequest(submissions=[make_task("lost")]), timeout=20))
         )
         read = asyncio.ensure_future(failure_of(old.stub.Status(pb.StatusRequest(), timeout=1)))
         await eventually(lambda: old.member.node.status().last_index > last_index, 10, "the entry")
         new = served.served[(await served.cluster.leader(but=old.member.store_id)).store_id]
-        (reply,) = await submit(new, a_task("after"))
+        (reply,) = await submit(new, make_task("after"))
         assert reply.accepted.task_id == "t2"
         assert (await write)[1]["raftd-error"] == "outcome_unknown"
         assert (await read)[0] in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)

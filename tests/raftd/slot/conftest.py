@@ -1,5 +1,18 @@
-"""These tests run a real executor, so they have the fixtures of its tests."""
+"""Fixtures for tests that run a real executor."""
 
-from tests.raftd.executor.conftest import _no_process_is_left, family
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from tests.raftd.executor.process_fixtures import _no_process_is_left, family
 
 __all__ = ["_no_process_is_left", "family"]
+
+
+@pytest.fixture
+def program() -> Iterator[subprocess.Popen[bytes]]:
+    """Return a process that stands for the program of a user."""
+    with subprocess.Popen(["sleep", "1000"]) as process:
+        yield process
+        process.kill()

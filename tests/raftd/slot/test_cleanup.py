@@ -22,9 +22,9 @@ from raftd.slot.work_dirs import WorkDir, remove_tree
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
-from tests.raftd.executor.conftest import Family
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import (
+from tests.raftd.executor.process_fixtures import Family
+from tests.raftd.executor.slot_processes import (
     PYTHON,
     TIDY,
     keeps_first_interpreter,
@@ -33,9 +33,8 @@ from tests.raftd.executor.test_slot_pool import (
     slot_pid,
     with_test_kinds,
 )
-from tests.raftd.slot.test_python import call, rig
-from tests.raftd.slot.test_runtime_env import sent
-from tests.support import eventually, wait_until
+from tests.raftd.slot.assignments import call, rig, with_runtime_env
+from tests.support.waiting import eventually, wait_until
 
 HEADLESS = """import ctypes, os, pathlib, select, sys, threading
 def work():
@@ -281,7 +280,7 @@ async def test_function_has_the_environment_and_directory_of_its_submitter(tmp_p
     async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as one:
         payload = cloudpickle.dumps((looks, (), {}))
         task = assignment(1, "python", PYTHON_VERSION, payload=payload, env={"OPTION": "--env"})
-        end = await one.run(sent(one, task, found))
+        end = await one.run(with_runtime_env(one, task, found))
         assert isinstance(end.result, bytes)
         assert cloudpickle.loads(end.result) == ["client", None, "yes", "no", "t1", str(directory)]
         end = await one.run(call(2, looks))

@@ -7,8 +7,8 @@ import pytest
 from raftd.slot.interpreter_pool import MAX_IDLE
 from raftd.slot.syscalls import is_running, process_id
 from tests.raftd.executor.fakes import WAIT_S
-from tests.raftd.slot.test_resource_requests import PID, Node, function, program
-from tests.support import eventually
+from tests.raftd.slot.small_node import PID, Node, function, program
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 

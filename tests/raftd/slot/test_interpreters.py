@@ -8,17 +8,14 @@ import signal
 import subprocess
 import sys
 import venv
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-import cloudpickle
 import pytest
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import interpreter_pool as kept
 from raftd.slot import syscalls
@@ -27,18 +24,9 @@ from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
 from raftd.tasks.surroundings import MainProgram, Surroundings
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment
-from tests.raftd.executor.test_slot_pool import interpreters, slot_pid
-from tests.raftd.slot.test_python import call, rig
-from tests.raftd.slot.test_runtime_env import sent
-from tests.support import eventually
-
-
-async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
-    """Run a function for a program, and return its value."""
-    end = await one.run(replace(task, program=program))
-    assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-    assert isinstance(end.result, bytes)
-    return cloudpickle.loads(end.result)
+from tests.raftd.executor.slot_processes import interpreters, slot_pid
+from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
+from tests.support.waiting import eventually
 
 
 def disturbs() -> int:
@@ -124,7 +112,9 @@ async def test_functions_import_the_packages_of_their_program(tmp_path: Path) ->
     packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'of the program'")
     found = Surroundings(env=dict(os.environb), path=(str(packages), *sys.path))
     async with rig(tmp_path) as one:
-        results = [await result(one, sent(one, call(counter, version), found)) for counter in (1, 2)]
+        results = [
+            await result(one, with_runtime_env(one, call(counter, version), found)) for counter in (1, 2)
+        ]
         assert results == [("of the program", results[0][1])] * 2
 
 
@@ -133,19 +123,11 @@ async def test_tasks_without_a_program_see_nothing_of_each_other(tmp_path: Path)
         assert await result(one, call(1, os.getpid), "") != await result(one, call(2, os.getpid), "")
 
 
-@pytest.fixture
-def program() -> Iterator[subprocess.Popen[bytes]]:
-    """Return a process that stands for the program of a user."""
-    with subprocess.Popen(["sleep", "1000"]) as process:
-        yield process
-        process.kill()
-
-
 async def test_interpreter_ends_soon_after_its_program(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
     async with rig(tmp_path) as one:
-        task = sent(one, call(1, os.getpid), Surroundings(env=dict(os.environb)))
+        task = with_runtime_env(one, call(1, os.getpid), Surroundings(env=dict(os.environb)))
         pid = await result(one, task, f"name.{program.pid}")
         assert interpreters(one) == {pid}
         program.kill()
@@ -185,7 +167,7 @@ async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
         env[b"PYTHONHASHSEED"] = seed.encode()
     main = MainProgram(options=options, hash_seed=seed)
     async with rig(tmp_path, slots=2) as one:
-        task = sent(one, call(1, words), Surroundings(env=env, main=main))
+        task = with_runtime_env(one, call(1, words), Surroundings(env=env, main=main))
         first = await result(one, task)
         second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
     assert first == second
@@ -201,7 +183,7 @@ async def test_functions_start_programs_with_the_interpreter_of_their_program(tm
     own.symlink_to(sys.executable)
     async with rig(tmp_path) as one:
         main = MainProgram(executable=str(own), options=("-B",))
-        task = sent(one, call(1, looks), Surroundings(env=dict(os.environb), main=main))
+        task = with_runtime_env(one, call(1, looks), Surroundings(env=dict(os.environb), main=main))
         assert await result(one, task) == (str(own), True)
 
 
@@ -230,7 +212,7 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
         main=MainProgram(executable=python),
     )
     async with rig(tmp_path) as one:
-        seen = await result(one, sent(one, call(1, looks), found))
+        seen = await result(one, with_runtime_env(one, call(1, looks), found))
     assert seen == (str(prefix), list(found.path), False, True, "of the program")
 
 
@@ -251,7 +233,7 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
     }[start]
     found = Surroundings(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
     async with rig(tmp_path) as node:
-        assert await result(node, sent(node, call(1, locate), found)) == locate()
+        assert await result(node, with_runtime_env(node, call(1, locate), found)) == locate()
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
@@ -265,12 +247,12 @@ async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
     found = Surroundings(env=dict(os.environb), umask=0o027, limits=limits)
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         if kind == "python":
-            assert await result(one, sent(one, call(1, looks), found)) == "0027 321"
+            assert await result(one, with_runtime_env(one, call(1, looks), found)) == "0027 321"
             usual = Surroundings(env=dict(os.environb), umask=0o022)
-            assert (await result(one, sent(one, call(2, looks), usual))).startswith("0022")
+            assert (await result(one, with_runtime_env(one, call(2, looks), usual))).startswith("0022")
         else:
             program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
-            end = await one.run(sent(one, program, found))
+            end = await one.run(with_runtime_env(one, program, found))
             assert end.result == b"0027 321\n", end.reason
 
 
@@ -336,7 +318,7 @@ async def test_all_processes_of_a_node_use_the_same_clock(
     for options in ((), ("-O",)):  # with an option, the interpreter is started anew
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
-            task = sent(
+            task = with_runtime_env(
                 one, call(1, syscalls.includes_suspend), Surroundings(env=dict(os.environb), main=main)
             )
             assert await result(one, task) is False
@@ -354,7 +336,7 @@ async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_
     async with rig(tmp_path, slots=2) as one:
         results: list[Any] = []
         for start in (1, 3, 5):
-            calls = [sent(one, call(start + slot, multiplies), found) for slot in (0, 1)]
+            calls = [with_runtime_env(one, call(start + slot, multiplies), found) for slot in (0, 1)]
             calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
             results += await asyncio.gather(
                 result(one, calls[0], "first"), result(one, calls[1], f"second {start}")
@@ -371,7 +353,7 @@ async def test_functions_have_the_time_zone_of_their_program(tmp_path: Path) -> 
     async with rig(tmp_path) as one:
         for counter, (zone, wanted) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
             found = Surroundings(env=dict(os.environb) | {b"TZ": zone})
-            assert await result(one, sent(one, call(counter, hour), found)) == wanted
+            assert await result(one, with_runtime_env(one, call(counter, hour), found)) == wanted
 
 
 async def test_a_program_that_leaves_its_output_unblocking_does_not_shorten_that_of_the_next(

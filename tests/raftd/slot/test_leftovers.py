@@ -20,14 +20,10 @@ from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import running_on_slot, slot_pid
+from tests.raftd.executor.slot_processes import running_on_slot, slot_pid
+from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
 from tests.raftd.slot.leftovers import leaves, uses_shared_memory
-from tests.raftd.slot.test_interpreters import program, result
-from tests.raftd.slot.test_python import call, rig
-from tests.raftd.slot.test_runtime_env import sent
-from tests.support import eventually, wait_until
-
-__all__ = ["program"]  # a fixture
+from tests.support.waiting import eventually, wait_until
 
 SHM = Path("/dev/shm")
 
@@ -43,7 +39,7 @@ async def test_threads_and_children_stay_until_their_program_ends(
 ) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", Surroundings(env=dict(os.environb))
-        pids = await result(one, sent(one, call(1, leaves), found), name)
+        pids = await result(one, with_runtime_env(one, call(1, leaves), found), name)
         failed = await one.run(replace(call(2, int, "no number"), program=name))
         assert failed.outcome is AttemptOutcome.FAILED
         await result(one, call(3, os.getpid), "another")
@@ -152,7 +148,9 @@ async def test_a_thread_stays_in_the_directory_of_its_call_but_sends_no_progress
     async with rig(tmp_path) as one:
         heard: list[bool] = []
         monkeypatch.setattr(one.executor.attach, "on_progress", lambda: heard.append(True))
-        await result(one, sent(one, call(1, starts), Surroundings(str(tmp_path), env=dict(os.environb))))
+        await result(
+            one, with_runtime_env(one, call(1, starts), Surroundings(str(tmp_path), env=dict(os.environb)))
+        )
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")
         await result(one, call(2, os.getpid))

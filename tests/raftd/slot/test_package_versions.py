@@ -14,8 +14,8 @@ from raftd.tasks import call_warnings
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import Rig, assignment
-from tests.raftd.slot.test_projects import write
-from tests.raftd.slot.test_runtime_env import sent
+from tests.raftd.slot.assignments import with_runtime_env
+from tests.raftd.slot.projects import write_files
 
 PROGRAM = """
 import sys
@@ -42,9 +42,9 @@ show()
 def install(directory: Path, **files: str) -> None:
     """Install version 1 of packages that have one file each."""
     for name, file in files.items():
-        write(directory, {file: ""})
+        write_files(directory, {file: ""})
         about = {"METADATA": f"Name: {name}\nVersion: 1\n", "RECORD": f"{file},,\n"}
-        write(directory / f"{name}-1.dist-info", about)
+        write_files(directory / f"{name}-1.dist-info", about)
 
 
 def test_a_program_sends_the_packages_that_it_has_imported_but_not_those_of_the_sdk(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ async def test_the_caller_is_warned_once_for_each_package_and_version(
                 number, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), program=program
             )
             found = Surroundings(with_node_env=True, packages=packages)
-            end = await rig.run(sent(rig, task, found, {"own.py": b""}))
+            end = await rig.run(with_runtime_env(rig, task, found, {"own.py": b""}))
             assert isinstance(end.result, bytes)
             assert end.result.startswith(call_warnings.MARK) is is_sent, end.reason
             with warnings.catch_warnings(record=True, action="ignore") as caught:
@@ -94,6 +94,6 @@ async def test_the_warning_is_not_lost_with_a_call_that_the_node_gives_back(tmp_
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
         for number, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
             task = assignment(number, "python", PYTHON_VERSION, payload=payload)
-            end = await rig.run(sent(rig, replace(task, is_last=True), found))
+            end = await rig.run(with_runtime_env(rig, replace(task, is_last=True), found))
             assert isinstance(end.result, bytes)
             assert b"old is 2" in end.result

@@ -18,8 +18,8 @@ from raftd.slot.syscalls import process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.slot.test_runtime_env import sent
-from tests.support import eventually
+from tests.raftd.slot.assignments import with_runtime_env
+from tests.support.waiting import eventually
 
 FOR_EVER_MS = 600_000
 
@@ -88,10 +88,14 @@ async def test_pwd_names_the_directory_of_programs_and_functions(tmp_path: Path)
     ]
     async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
         for number, (found, expected) in enumerate(cases, 1):
-            end = await rig.run(sent(rig, assignment(2 * number, "shell", "printenv", "PWD"), found))
+            end = await rig.run(
+                with_runtime_env(rig, assignment(2 * number, "shell", "printenv", "PWD"), found)
+            )
             assert isinstance(end.result, bytes)
             of_program = Path(end.result.decode().strip())
-            end = await rig.run(sent(rig, function(2 * number + 1, lambda: os.environ["PWD"]), found))
+            end = await rig.run(
+                with_runtime_env(rig, function(2 * number + 1, lambda: os.environ["PWD"]), found)
+            )
             for path in (of_program, Path(cloudpickle.loads(end.result))):
                 assert path.is_relative_to(own) if expected == own else path == expected
 
@@ -101,7 +105,7 @@ async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_th
     submitted = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
     async with Rig(tmp_path, task_env=node, slots=2) as rig:
         task = assignment(1, "shell", "env", slot=1)
-        await rig.run(sent(rig, task, Surroundings(env=submitted, with_node_env=True)))
+        await rig.run(with_runtime_env(rig, task, Surroundings(env=submitted, with_node_env=True)))
         env = dict(line.partition("=")[::2] for line in rig.output(1).decode().splitlines())
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
@@ -109,7 +113,9 @@ async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_th
 
         chosen = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
         task = assignment(2, "shell", "printenv", *chosen)
-        task = sent(rig, task, Surroundings(env={k.encode(): v.encode() for k, v in chosen.items()}))
+        task = with_runtime_env(
+            rig, task, Surroundings(env={k.encode(): v.encode() for k, v in chosen.items()})
+        )
         end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(chosen, "")}))
         assert end.result == b"/a\n/b\n\n"
 

@@ -13,31 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
-from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.file_names import PROJECT
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import projects
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.files import list_files, pack
 from tests.raftd.executor.fakes import Rig, assignment
-
-UV = """#!/bin/sh
-echo "$@" >> "{log}"
-grep -s bad requirements.txt >&2 && exit 1
-[ "$1" = sync ] && set -- venv --quiet "$UV_PROJECT_ENVIRONMENT"
-[ "$1" = venv ] || exit 0
-mkdir -p "$3/bin" && ln -s "{python}" "$3/bin/python"
-echo "include-system-site-packages = false" > "$3/pyvenv.cfg"
-"""
-
-
-async def sent(rig: Rig, directory: Path, task: Assignment) -> Assignment:
-    """Store this directory as a Python project, and return the task with the project as an input."""
-    archive = directory.with_suffix(".tar")
-    archive.unlink(missing_ok=True)
-    pack(list_files(directory), archive)
-    digest = (await rig.store.put(archive.read_bytes())).digest
-    return replace(task, files={PROJECT: digest})
+from tests.raftd.slot.projects import with_project, write_files
+from tests.support.fake_uv import UV
 
 
 async def test_programs_and_functions_run_in_a_project_whose_packages_are_installed_once(
@@ -62,11 +43,11 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
     variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
     async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
         program = assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
-        end = await rig.run(await sent(rig, project, program))
+        end = await rig.run(await with_project(rig, project, program))
         assert (end.outcome, end.result, end.reason) == (AttemptOutcome.SUCCEEDED, b"42\n", "")
 
         call = assignment(2, "python", PYTHON_VERSION, payload=dump_call(answer, (), {}))
-        end = await rig.run(await sent(rig, project, call))
+        end = await rig.run(await with_project(rig, project, call))
         assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
         assert isinstance(end.result, bytes)
         value, names = pickle.loads(end.result)
@@ -74,7 +55,7 @@ async def test_programs_and_functions_run_in_a_project_whose_packages_are_instal
         assert [line.split()[0] for line in log.read_text().splitlines()] == ["venv", "pip"]
 
         (project / "requirements.txt").write_text("a bad package")
-        end = await rig.run(await sent(rig, project, assignment(3, "shell", "true")))
+        end = await rig.run(await with_project(rig, project, assignment(3, "shell", "true")))
         assert end.outcome is AttemptOutcome.FAILED
         assert end.reason == "the packages of the project cannot be installed: exit status 1: a bad package"
 
@@ -102,7 +83,7 @@ async def test_functions_of_a_project_share_an_interpreter(tmp_path: Path) -> No
         async def run(number: int, *outputs: str, thread: bool = False, **env: str) -> Any:
             payload = dump_call(look, (thread,), {})
             task = assignment(number, "python", PYTHON_VERSION, payload=payload, env=env)
-            end = await rig.run(replace(await sent(rig, project, task), outputs=outputs))
+            end = await rig.run(replace(await with_project(rig, project, task), outputs=outputs))
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert isinstance(end.result, bytes)
             return pickle.loads(end.result)
@@ -142,7 +123,9 @@ async def test_a_task_returns_no_old_files_of_its_project(tmp_path: Path) -> Non
             assignment(1, "shell", "touch", "results/new.csv"),
             assignment(2, "python", PYTHON_VERSION, payload=payload),
         ):
-            end = await rig.run(replace(await sent(rig, results.parent, task), outputs=("results/*.csv",)))
+            end = await rig.run(
+                replace(await with_project(rig, results.parent, task), outputs=("results/*.csv",))
+            )
             assert [name for name, _ in end.output_files] == ["results/new.csv"], end.reason
 
 
@@ -168,7 +151,7 @@ async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_need
     call = assignment(1, "python", PYTHON_VERSION, payload=dump_call(versions, (), {}))
     variables = {"PATH": f"{uv.parent}:{os.environ['PATH']}"}
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
-        end = await rig.run(await sent(rig, project, call))
+        end = await rig.run(await with_project(rig, project, call))
         assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
         assert isinstance(end.result, bytes)
         assert pickle.loads(end.result) == ("of the project", "of the project", "Client")
@@ -177,7 +160,7 @@ async def test_a_project_can_have_other_versions_of_the_packages_that_raftd_need
 async def test_without_uv_the_error_says_how_to_get_it(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
     async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}) as rig:
-        end = await rig.run(await sent(rig, tmp_path / "project", assignment(1, "shell", "true")))
+        end = await rig.run(await with_project(rig, tmp_path / "project", assignment(1, "shell", "true")))
         assert end.reason == "this node needs uv to install the packages of a project: pip install uv"
 
 
@@ -209,12 +192,6 @@ def test_only_the_latest_environments_are_kept_and_those_that_tasks_use(tmp_path
         assert len(kept) <= projects.MAX_ENVIRONMENTS + 1
 
 
-def write(directory: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-
-
 @pytest.mark.parametrize(
     ("line", "changed", "is_new"),
     [
@@ -240,7 +217,7 @@ def test_only_other_inputs_give_a_new_environment(
     files = {"requirements.txt": line, "lists/cycle.txt": "-r ../requirements.txt\n-c inner.txt"}
     used = []
     for copy in ("first", "second"):
-        write(tmp_path / copy, files | {changed: copy})
+        write_files(tmp_path / copy, files | {changed: copy})
         with projects.environment(tmp_path / "cache", tmp_path / copy, "uv", run) as variables:
             used.append(variables["VIRTUAL_ENV"])
     assert (used[0] != used[1]) is is_new
@@ -248,7 +225,7 @@ def test_only_other_inputs_give_a_new_environment(
 
 async def test_each_task_brings_the_packages_of_its_workspace_and_finds_their_scripts(tmp_path: Path) -> None:
     log, project = tmp_path / "log", tmp_path / "project"
-    write(tmp_path, {".local/bin/uv": UV.format(log=log, python=sys.executable)})
+    write_files(tmp_path, {".local/bin/uv": UV.format(log=log, python=sys.executable)})
     (tmp_path / ".local/bin/uv").chmod(0o755)
     files = {
         "uv.lock": 'package = [{name = "common", source = {editable = "libs/common"}}]',
@@ -258,12 +235,12 @@ async def test_each_task_brings_the_packages_of_its_workspace_and_finds_their_sc
     variables = {"PATH": os.defpath, "HOME": str(tmp_path)}
     async with Rig(tmp_path / "a node", kinds=("shell", "python"), task_env=variables) as rig:
         for number in (1, 2):
-            write(project, files | {"libs/common/src/common.py": f"VALUE = {number}"})
-            end = await rig.run(await sent(rig, project, assignment(number, "shell", "app", "a b")))
+            write_files(project, files | {"libs/common/src/common.py": f"VALUE = {number}"})
+            end = await rig.run(await with_project(rig, project, assignment(number, "shell", "app", "a b")))
             assert end.result == b"%d a b\n" % number, end.reason
         payload = dump_call(subprocess.check_output, ([sys.executable, "-c", "import common"],), {})
         end = await rig.run(
-            await sent(rig, project, assignment(3, "python", PYTHON_VERSION, payload=payload))
+            await with_project(rig, project, assignment(3, "python", PYTHON_VERSION, payload=payload))
         )
         assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
     [command] = log.read_text().splitlines()
@@ -272,7 +249,7 @@ async def test_each_task_brings_the_packages_of_its_workspace_and_finds_their_sc
 
 async def test_the_packages_of_a_project_come_before_the_pythonpath_of_the_node(tmp_path: Path) -> None:
     uv = UV.format(log=tmp_path / "log", python=sys.executable)
-    write(tmp_path, {"bin/uv": uv, "project/requirements.txt": ""})
+    write_files(tmp_path, {"bin/uv": uv, "project/requirements.txt": ""})
     (tmp_path / "bin/uv").chmod(0o755)
     payload = dump_call(
         lambda: sys.path.index(os.path.dirname(os.__file__)) < sys.path.index("/of/node"), (), {}
@@ -280,7 +257,7 @@ async def test_the_packages_of_a_project_come_before_the_pythonpath_of_the_node(
     variables = {"PATH": f"{tmp_path}/bin:{os.defpath}", "PYTHONPATH": "/of/node"}
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
         call = assignment(1, "python", PYTHON_VERSION, payload=payload)
-        end = await rig.run(await sent(rig, tmp_path / "project", call))
+        end = await rig.run(await with_project(rig, tmp_path / "project", call))
         assert isinstance(end.result, bytes)
         assert pickle.loads(end.result) is True
 
@@ -305,6 +282,6 @@ def test_a_project_gets_the_python_of_the_node_unless_it_chooses_one(
             Path(variables.get("UV_PROJECT_ENVIRONMENT", argv[-1])).mkdir()
             chosen.append(variables.get("UV_PYTHON"))
 
-    write(tmp_path / "app", {"requirements.txt": "", **files})
+    write_files(tmp_path / "app", {"requirements.txt": "", **files})
     with projects.environment(tmp_path / "cache", tmp_path / "app", "uv", run):
         assert chosen == [vars(sys)["_base_executable"] if is_own else None]

@@ -1,35 +1,24 @@
 """Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions."""
 
-import os
 import signal
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import cloudpickle
 import pytest
 from msgspec.structs import replace
 
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
-from raftd.scheduler.state.attach import Assignment, AttemptEnded
+from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.file_names import STDIN
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.resource_limits import ResourceLimits
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.context import current_context
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import keeps_first_interpreter
-from tests.support import eventually
-
-
-def call(counter: int, function: Callable[..., Any], *args: Any, **named: Any) -> Assignment:
-    payload = cloudpickle.dumps((function, args, named))
-    return assignment(counter, "python", VERSION, payload=payload)
-
-
-def rig(directory: Path, **settings: Any) -> Rig:
-    return Rig(directory, kinds=("python", "noop"), task_env=dict(os.environ), **settings)
+from tests.raftd.executor.fakes import WAIT_S, assignment, token
+from tests.raftd.executor.slot_processes import keeps_first_interpreter
+from tests.raftd.slot.assignments import call, rig
+from tests.support.waiting import eventually
 
 
 def error_of(end: AttemptEnded) -> tuple[BaseException, str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.raftd.executor.fakes import Rig, assignment
-from tests.raftd.slot.test_projects import sent, write
+from tests.raftd.slot.projects import with_project, write_files
 
 pytestmark = pytest.mark.check("projects")
 
@@ -35,12 +35,12 @@ async def test_the_next_task_sees_an_edit_in_a_local_package(tmp_path: Path, req
     shell(WORKSPACE, project)
     if requirements:
         shell(f"rm uv.lock; printf %s '{requirements}' >requirements.txt", project)
-    write(project, {"src/app/__init__.py": "from common import main"})
+    write_files(project, {"src/app/__init__.py": "from common import main"})
     async with Rig(tmp_path / "a node", task_env=ENV) as rig:
         for number in (1, 2):
             code = f"import humanize\ndef main(): print({number}, humanize.__version__)"
-            write(project, {"libs/common/src/common/__init__.py": code})
-            end = await rig.run(await sent(rig, project, assignment(number, "shell", "app")))
+            write_files(project, {"libs/common/src/common/__init__.py": code})
+            end = await rig.run(await with_project(rig, project, assignment(number, "shell", "app")))
             assert end.result == b"%d 4.9.0\n" % number, end.reason
     [installed] = tmp_path.glob("**/environments/*/lib/*/site-packages/*.dist-info")
     assert installed.name.startswith("humanize")
@@ -53,11 +53,11 @@ async def test_a_project_gets_the_sdk_of_the_node_but_no_other_missing_wheel(tmp
     shutil.rmtree(wheel.parent)
     lines = wheel, f"raft-scheduler @ {wheel.as_uri()}", "raft_scheduler==0.3.0", "/a-1-py3-none-any.whl"
     for number, line in enumerate(lines, 2):
-        write(tmp_path, {f"p{number}/requirements.txt": str(line)})
+        write_files(tmp_path, {f"p{number}/requirements.txt": str(line)})
     async with Rig(tmp_path / "a node", task_env=ENV) as rig:
         reasons = []
         for number in range(1, 6):
             task = assignment(number, "shell", "python", "-c", "from raftctl import RaftExecutor")
-            reasons.append((await rig.run(await sent(rig, tmp_path / f"p{number}", task))).reason)
+            reasons.append((await rig.run(await with_project(rig, tmp_path / f"p{number}", task))).reason)
     assert "Distribution not found" in reasons.pop()
     assert not any(reasons), "\n".join(reasons)

@@ -10,7 +10,7 @@ import pytest
 from raftd.scheduler.state.model import AttemptOutcome, BlobRef
 from raftd.slot.resource_limits import NO_LIMITS, ProcessLimits, ResourceLimits, describe_status
 from tests.raftd.executor.fakes import Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import (
+from tests.raftd.executor.slot_processes import (
     interpreters,
     keeps_first_interpreter,
     running_on_slot,

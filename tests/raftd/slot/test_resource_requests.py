@@ -5,50 +5,16 @@ import re
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import pytest
-from msgspec.structs import replace
 
 from raftd.base.capacity import AMD, NVIDIA
-from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.resources import MIB
 from raftd.slot.syscalls import is_running, process_id, process_table
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import shell
-from tests.raftd.slot.test_python import call
-from tests.support import eventually
-
-
-class Node(Rig):
-    """A node with two slots and 500 MiB."""
-
-    def __init__(self, directory: Path, **more: Any) -> None:
-        super().__init__(directory, slots=2, kinds=("python", "shell"), task_env=dict(os.environ), **more)
-        self._count = 0
-
-    def next(self, one: Assignment, mib: int = 0, **more: Any) -> Assignment:
-        """Return an assignment with the next token, and with these fields."""
-        self._count += 1
-        memory = {"memory_bytes": mib * MIB, "node_memory_bytes": 500 * MIB}
-        return replace(one, task_id=self._count, token=token(self._count), **memory, **more)
-
-    async def result(self, one: Assignment, **more: Any) -> Any:
-        end = await self.run(self.next(one, **more))
-        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
-        assert isinstance(end.result, bytes)
-        return cloudpickle.loads(end.result) if one.kind == "python" else end.result.decode().split()
-
-
-def function(code: str) -> Assignment:
-    return call(0, exec, code, {})
-
-
-def program(code: str) -> Assignment:
-    return shell(0, code)
-
-
-PID = call(0, os.getpid)
+from tests.raftd.executor.fakes import WAIT_S, assignment, token
+from tests.raftd.slot.assignments import call
+from tests.raftd.slot.small_node import PID, Node, function, program
+from tests.support.waiting import eventually
 
 
 async def test_a_task_sees_only_its_gpus(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """What tasks get from their submitter, on real slot processes: environment, directory and modules."""
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -11,7 +10,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.file_names import (
     NOT_IN_BACKUP,
     PROJECT,
@@ -26,21 +24,11 @@ from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.surroundings import (
     MainProgram,
     Surroundings,
-    encode_modules,
-    encrypt,
     own_modules,
 )
 from tests.raftd.executor.fakes import Rig, assignment
-from tests.raftd.executor.test_slot_pool import with_test_kinds
-
-
-def sent(rig: Rig, task: Assignment, found: Surroundings, modules: Mapping[str, bytes] = {}) -> Assignment:
-    """Return a task that gets the submitter's directory, variables and modules (its surroundings) as blobs."""
-    if modules:
-        found.modules = rig.store.add(encode_modules(modules))
-    key, blob = encrypt(found)
-    files = {**task.files, SURROUNDINGS: rig.store.add(blob)}
-    return replace(task, files=files, env={**task.env, SURROUNDINGS_VARIABLE: key})
+from tests.raftd.executor.slot_processes import with_test_kinds
+from tests.raftd.slot.assignments import with_runtime_env
 
 
 async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path: Path) -> None:
@@ -50,7 +38,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
     found = Surroundings(env={b"BOTH": b"client", b"CLIENT": b"yes"}, with_node_env=True)
     async with Rig(tmp_path / "node", task_env=node) as rig:
         program = ("sh", "-c", "echo $BOTH $NODE $CLIENT; pwd")
-        end = await rig.run(sent(rig, assignment(1, "shell", *program), found))
+        end = await rig.run(with_runtime_env(rig, assignment(1, "shell", *program), found))
         assert isinstance(end.result, bytes)
         variables, directory = end.result.decode().splitlines()
         assert variables == "client yes yes"
@@ -58,7 +46,7 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
 
         for number, inode, expected in ((2, 0, shared), (3, shared.stat().st_ino, shared), (4, 1, None)):
             found = Surroundings(cwd=str(shared), cwd_inode=inode, with_node_env=True)
-            end = await rig.run(sent(rig, assignment(number, "shell", "pwd"), found))
+            end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), found))
             assert isinstance(end.result, bytes)
             assert (end.result.decode() == f"{shared}\n") is (expected is not None)
 
@@ -67,9 +55,9 @@ async def test_programs_get_variables_in_addition_to_those_of_the_node(tmp_path:
             (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
         ):
             found = Surroundings(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
-            end = await rig.run(sent(rig, assignment(number, "shell", "pwd"), found))
+            end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), found))
             assert (end.outcome, end.reason) == (AttemptOutcome.FAILED, reason)
-            task = sent(rig, assignment(number + 1, "shell", "touch", "a"), found)
+            task = with_runtime_env(rig, assignment(number + 1, "shell", "touch", "a"), found)
             end = await rig.run(replace(task, outputs=("a",)))
             assert end.outcome is AttemptOutcome.SUCCEEDED, f"it has its own directory: {end.reason}"
 
@@ -95,12 +83,12 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
             task = assignment(
                 number, "python", PYTHON_VERSION, payload=payload, env={RELOADS_VARIABLE: str(value)}
             )
-            end = await rig.run(sent(rig, task, found, edited))
+            end = await rig.run(with_runtime_env(rig, task, found, edited))
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert cloudpickle.loads(end.result) == (value, "data", "client")
 
         task = assignment(4, "python", PYTHON_VERSION, payload=payload, program="another one")
-        end = await rig.run(sent(rig, task, Surroundings(with_node_env=True)))
+        end = await rig.run(with_runtime_env(rig, task, Surroundings(with_node_env=True)))
         assert end.reason == "ModuleNotFoundError: No module named 'late'"
 
 
@@ -123,7 +111,9 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
             sources = {file: f"TEXT = '{text}'".encode()}
             found = Surroundings(path=(str(tmp_path),), sources=sources)
             end = await rig.run(
-                sent(rig, assignment(number, "python", PYTHON_VERSION, payload=payload, program=text), found)
+                with_runtime_env(
+                    rig, assignment(number, "python", PYTHON_VERSION, payload=payload, program=text), found
+                )
             )
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert cloudpickle.loads(end.result) == (text, sources)
@@ -142,7 +132,7 @@ async def test_a_node_gives_back_tasks_that_it_cannot_read(tmp_path: Path) -> No
             f"{own} read the environment that a client of version 12.3.4 has sent: Expected `object`"
         )
 
-        task = sent(rig, assignment(2, "shell", "true"), Surroundings())
+        task = with_runtime_env(rig, assignment(2, "shell", "true"), Surroundings())
         end = await rig.run(replace(task, env={SURROUNDINGS_VARIABLE: "a key in a later format"}))
         assert (end.outcome, end.reason) == (
             AttemptOutcome.NOT_STARTED,
@@ -159,7 +149,7 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
     """Otherwise, a variable could make Mitsuba load any library."""
     found = Surroundings(env={b"DRJIT_LIBLLVM_PATH": b"/tmp/library.so"}, with_node_env=True)
     async with Rig(tmp_path, kinds=("render-tile",)) as rig:
-        task = sent(rig, assignment(1, "render-tile", "0"), found)
+        task = with_runtime_env(rig, assignment(1, "render-tile", "0"), found)
         refused = "InvalidArguments: render-tile accepts no environment variables, got RAFTD_SURROUNDINGS"
         assert (await rig.run(task)).reason == refused
         end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
@@ -171,7 +161,9 @@ async def test_kinds_that_accept_no_variables_refuse_those_of_the_submitter(tmp_
 async def test_programs_do_not_start_without_the_environment_of_their_submitter(tmp_path: Path) -> None:
     found = Surroundings(env={b"SECRET": b"tiger"}, with_node_env=True)
     async with Rig(tmp_path / "node") as rig:
-        end = await rig.run(sent(rig, assignment(1, "shell", "sh", "-c", "echo $SECRET; env"), found))
+        end = await rig.run(
+            with_runtime_env(rig, assignment(1, "shell", "sh", "-c", "echo $SECRET; env"), found)
+        )
         assert isinstance(end.result, bytes)
         assert end.result.startswith(b"tiger\n")
         assert SURROUNDINGS_VARIABLE.encode() not in end.result, "it contains a key"
@@ -208,7 +200,7 @@ async def test_a_node_that_allows_no_programs_and_functions_runs_no_code_of_user
     kinds = {"noop": (), "test-bytes": ("1",)}
     async with Rig(tmp_path / "node", kinds=tuple(kinds), task_env=with_test_kinds()) as rig:
         for number, (kind, args) in enumerate(kinds.items(), 1):
-            end = await rig.run(sent(rig, assignment(number, kind, *args), found))
+            end = await rig.run(with_runtime_env(rig, assignment(number, kind, *args), found))
             assert not mark.exists()
             assert (end.outcome, rig.output(number, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
         end = await rig.run(replace(assignment(3, "noop"), files={PROJECT: rig.store.add(b"")}))

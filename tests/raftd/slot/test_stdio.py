@@ -16,9 +16,9 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.test_slot_pool import interpreters, running_on_slot, slot_pid, with_test_kinds
-from tests.raftd.slot.test_python import call, rig
-from tests.support import eventually
+from tests.raftd.executor.slot_processes import interpreters, running_on_slot, slot_pid, with_test_kinds
+from tests.raftd.slot.assignments import call, rig
+from tests.support.waiting import eventually
 
 
 def closes_stdio() -> str:

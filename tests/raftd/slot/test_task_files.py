@@ -13,7 +13,7 @@ from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.surroundings import Surroundings
 from tests.raftd.executor.fakes import Rig, assignment
-from tests.raftd.slot.test_runtime_env import sent
+from tests.raftd.slot.assignments import with_runtime_env
 
 
 def sh(counter: int, script: str, files: dict[str, str], *outputs: str, **more: object) -> Assignment:
@@ -62,9 +62,11 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
     found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
     async with Rig(tmp_path, kinds=("shell", "python")) as rig:
         digest = (await rig.store.put(b"input")).digest
-        end = await rig.run(sent(rig, sh(1, "cat data; echo changed > data", {"data": digest}), found))
+        end = await rig.run(
+            with_runtime_env(rig, sh(1, "cat data; echo changed > data", {"data": digest}), found)
+        )
         assert (end.result, end.output_files) == (b"input", ())
-        assert (await rig.run(sent(rig, sh(2, "cat data", {}), found))).result == b"unchanged"
+        assert (await rig.run(with_runtime_env(rig, sh(2, "cat data", {}), found))).result == b"unchanged"
 
         def work() -> str:
             """Return one file under two names, and read an input file."""
@@ -75,7 +77,9 @@ async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(
 
         call = cloudpickle.dumps((work, (), {}))
         task = assignment(3, "python", PYTHON_VERSION, payload=call)
-        end = await rig.run(sent(rig, replace(task, files={"input": digest}, outputs=("da*",)), found))
+        end = await rig.run(
+            with_runtime_env(rig, replace(task, files={"input": digest}, outputs=("da*",)), found)
+        )
         assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
         assert [(name, rig.store.kept[ref.digest]) for name, ref in end.output_files] == [
             ("added", b"written"),
@@ -90,17 +94,17 @@ async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: P
     found = Surroundings(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077)
     async with Rig(tmp_path) as rig:
         task = replace(sh(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
-        end = await rig.run(sent(rig, task, found))
+        end = await rig.run(with_runtime_env(rig, task, found))
         assert isinstance(end.result, bytes)
         assert end.result.endswith(b"\n300000\n")
         assert len((theirs / "new dir/out").read_text().splitlines()) == 300_000
         assert ((theirs / "err").read_text(), (theirs / "err").stat().st_mode & 0o777) == ("err\n", 0o600)
 
         task = replace(sh(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out")
-        end = await rig.run(sent(rig, task, found))
+        end = await rig.run(with_runtime_env(rig, task, found))
         assert end.result == (theirs / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
-        end = await rig.run(sent(rig, replace(sh(3, "true", {}), stdout="err/below"), found))
+        end = await rig.run(with_runtime_env(rig, replace(sh(3, "true", {}), stdout="err/below"), found))
         assert (end.outcome, "err/below" in end.reason) == (AttemptOutcome.FAILED, True)
         end = await rig.run(replace(sh(4, "true", {}), stderr="lost"))
         assert (end.outcome, "--cwd" in end.reason) == (AttemptOutcome.FAILED, True)

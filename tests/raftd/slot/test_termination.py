@@ -21,7 +21,7 @@ from raftd.slot.syscalls import descendants, process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
 

@@ -21,7 +21,7 @@ from raftd.storage.segment import RecordKind, WalRecord
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
 from tests.raftd.storage.logs import CLUSTER, FIRST, GENESIS, SEGMENT_BYTES, STORE, entry, make_log, reopen
-from tests.raftd.storage.test_compaction import BODY, VOTERS, Store, new_disk, opened, opened_again, written
+from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, opened, opened_again, written
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 SNAPSHOT = Snapshot(20, 4, Configuration((1,)))

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from raftd.raft.types import Entry, HardState
 from raftd.storage.errors import StorageFailed
 from tests.raftd.storage.logs import entry
-from tests.raftd.storage.test_compaction import Model, Store, new_disk, opened
+from tests.raftd.storage.stores import Model, Store, new_disk, opened
 from tests.support import EFFORT
 from tests.verification.sim.disk import SimulatedCrash
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
 
 from raftd.raft.types import HardState
+from tests.raftd.storage.crashes import surviving_sectors
 from tests.raftd.storage.logs import (
     GENESIS_CONTENT,
     WORKLOAD,
@@ -19,10 +18,7 @@ from tests.raftd.storage.logs import (
     reopen,
     run_workload,
 )
-from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
-
-MAX_EXHAUSTIVE = 8
-RANDOM_TRIES = 40
+from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 
 def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
@@ -52,22 +48,6 @@ def outcomes(acknowledged: list[Content]) -> list[Content]:
     return allowed
 
 
-def choices(pending: int, seed: int) -> Iterator[Choose]:
-    """Yield choices of the unsynced sectors that survive a crash: all subsets if there are few sectors, else some."""
-    if pending <= MAX_EXHAUSTIVE:
-        for mask in range(1 << pending):
-            yield {sector for sector in range(pending) if mask >> sector & 1}.__contains__
-        return
-    yield lambda _: False
-    yield lambda _: True
-    for sector in range(min(pending, 16)):
-        yield {sector}.__contains__
-        yield (set(range(pending)) - {sector}).__contains__
-    for number in range(RANDOM_TRIES):
-        source = random.Random(f"{seed}.{number}")
-        yield {sector for sector in range(pending) if source.random() < 0.5}.__contains__
-
-
 def all_steps() -> range:
     disk, _, first = crashed_disk(None)
     return range(first, disk.step_count + 1)
@@ -78,7 +58,7 @@ def test_nothing_acknowledged_is_missing_after_a_crash_at_any_step(names: str) -
     torn = 0
     for step in all_steps():
         pending = crashed_disk(step)[0].pending_sectors()
-        for choose in choices(pending, step):
+        for choose in surviving_sectors(pending, step):
             disk, acknowledged, _ = crashed_disk(step)
             disk.power_off(choose, lambda count: count if names == "all" else 0)
             _, recovered = reopen(disk)
@@ -90,7 +70,7 @@ def test_nothing_acknowledged_is_missing_after_a_crash_at_any_step(names: str) -
 def test_a_recovered_log_can_append_and_crash_again() -> None:
     for step in all_steps():
         pending = crashed_disk(step)[0].pending_sectors()
-        for choose in list(choices(pending, step))[:12]:
+        for choose in list(surviving_sectors(pending, step))[:12]:
             disk, _, _ = crashed_disk(step)
             disk.power_off(choose, lambda count: count)
             wal, recovered = reopen(disk)

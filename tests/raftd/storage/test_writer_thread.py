@@ -16,7 +16,7 @@ from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.writer_thread import DurableLog, StorageThread
 from tests.raftd.storage.logs import FIRST, GENESIS, SEGMENT_BYTES, content, entry, make_log, reopen
 from tests.raftd.storage.memory import MemoryLog
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 from tests.verification.sim.disk import SimulatedDisk
 
 

@@ -32,8 +32,9 @@ from raftd.transport.network import Network
 from raftd.wire.stream import Stream
 from tests.raftd.services.servers import FakeStores, no_starts
 from tests.raftd.transport.partitions import OwnFaults
-from tests.support import eventually, free_port
 from tests.support.certificates import member_node
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 from tests.verification.sim.disk import SimulatedDisk
 
 CLUSTER = 0xC1

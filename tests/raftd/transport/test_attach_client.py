@@ -16,7 +16,8 @@ from raftd.rpc.grpc_status import rpc_handler
 from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from tests.raftd.services.servers import FakeScheduler, Host, make_host, serving
-from tests.support import eventually, free_port
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -14,7 +14,7 @@ from raftd.pb.consensus_pb2 import RaftBatch
 from raftd.storage.start_history import Start, StartHistory
 from raftd.transport.raft_sender import peer_header
 from tests.raftd.transport.streams import Receiver, Sender, channel_between, connected, open_stream, vote
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(

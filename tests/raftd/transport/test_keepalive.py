@@ -12,8 +12,8 @@ from raftd.rpc.server import server_options
 from raftd.transport.channels import open_channel
 from tests.raftd.services.servers import CLUSTER
 from tests.raftd.transport.streams import Detour, Receiver, Sender, connected, vote
-from tests.support import eventually
 from tests.support.certificates import client_encryption, member_node
+from tests.support.waiting import eventually
 
 FRAME = bytes(256 * 1024)
 

@@ -14,7 +14,7 @@ from raftd.transport import leader_discovery
 from raftd.transport.channels import RemoteNode
 from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import MemberReport
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 A, B, C = (Member(name, store, f"h:{store}") for store, name in enumerate(("a", "b", "c"), 1))
 

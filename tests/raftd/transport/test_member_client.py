@@ -10,7 +10,7 @@ from raftd.errors import PeerUnreachable, WrongIdentity
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import GrpcMemberClient
 from tests.raftd.services.servers import make_host, serving
-from tests.support import free_ports
+from tests.support.ports import free_ports
 
 TRIES = 6
 

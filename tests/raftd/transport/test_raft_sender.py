@@ -34,8 +34,9 @@ from tests.raftd.transport.streams import (
     open_stream,
     vote,
 )
-from tests.support import eventually, free_port
 from tests.support.certificates import certified, signer_of
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 
 async def test_messages_arrive_in_order_and_in_batches(tmp_path: Path) -> None:

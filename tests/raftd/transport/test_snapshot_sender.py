@@ -37,7 +37,7 @@ from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
 from raftd.wire.stream import StatusTracker
 from tests.raftd.services.servers import failure_of
 from tests.raftd.transport.streams import Detour, Receiver, Sender, channel_between, connected, vote
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 PIECES = [bytes([number]) * 70_000 for number in range(12)]
 WHOLE = b"".join(PIECES)

@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from typing import cast
-
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.request_ids import request_digest
-from raftd.scheduler.state.commands import Cancel, Command, SetLabels, Submit
-from raftd.scheduler.state.model import ArraySpec, Needs, Task, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Accepted, Reply
-from tests.support import EFFORT
+from raftd.scheduler.state.commands import Cancel, SetLabels
+from raftd.scheduler.state.model import Needs, TaskSpec, TaskState
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.machine import SimulatedNode
-from tests.verification.sim.plan import Plan
-from tests.verification.sim.world import SimulatedWorld
+from tests.verification.sim.shared_world import SEEDS, SharedWorld
 
 pytestmark = pytest.mark.nightly
 
-SEEDS = range(min(EFFORT, 5))
 SMALL = (None, Needs(2048), Needs(0, 500), Needs(limits=(("a", 2),)), Needs(limits=(("b", 1),)))
 LARGE = (
     (4, None),
@@ -33,48 +24,6 @@ LARGE = (
 
 def sleeps(ms: int, owner: str, needs: Needs | None = None, slots: int = 1) -> TaskSpec:
     return TaskSpec("sleep", (str(ms),), owner=owner, needs=needs, slots=slots)
-
-
-class SharedWorld(SimulatedWorld, ABC):
-    """Three nodes with four slots, 8G and two GPUs each. A subclass says what happens on them."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=4))
-        self._request_count = 0
-
-    async def _phases(self) -> None:
-        for machine in self.machines:
-            machine.start()
-        await self.leader()
-        await sleep(2)  # by then, all executors are attached
-        await self.play()
-
-    @abstractmethod
-    async def play(self) -> None:
-        """Submit tasks, and check what happens to them."""
-
-    async def leader(self) -> SimulatedNode:
-        await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")
-        return cast(SimulatedNode, self._settled_leader())
-
-    async def do(self, command: Command) -> Reply:
-        leader = await self.leader()
-        return (await leader.process.spawn(leader.node.propose([command], timeout=10)))[0]
-
-    async def submit(self, spec: TaskSpec, count: int = 1) -> int:
-        """Submit tasks, and return the id of the first."""
-        self._request_count += 1
-        array = ArraySpec(1, count)
-        reply = await self.do(Submit(f"r{self._request_count}", request_digest(spec, array), 0, spec, array))
-        assert isinstance(reply, Accepted), reply
-        return reply.first_task_id
-
-    def task(self, task_id: int) -> Task:
-        return max(self.hosts, key=lambda host: host.state.applied_index).state.tasks[task_id]
-
-    async def reaches(self, task_id: int, state: TaskState, within_s: float) -> None:
-        what = f"t{task_id} to be {state.name}"
-        await self._until(lambda: self.task(task_id).state is state, within_s, "NoneStarves", what)
 
 
 class LargeTasks(SharedWorld):

@@ -4,7 +4,7 @@ import pytest
 
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from tests.verification.sim.test_fair_share import SEEDS, SharedWorld
+from tests.verification.sim.shared_world import SEEDS, SharedWorld
 
 CALL = TaskSpec("python", ("3.11",), program="a")
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.test_fair_share import SEEDS, SharedWorld
+from tests.verification.sim.shared_world import SEEDS, SharedWorld
 
 LARGE = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from tests.e2e.conftest import ProcessCluster, show_logs, take_down
+from tests.support.process_cluster import ProcessCluster, show_logs, take_down
 from tests.verification.workload.job import JobReport, Sizes, run_job
 from tests.verification.workload.mixed import CONFIG, MixedReport, MixedRun
 from tests.verification.workload.run import PLUGIN, Plan, Report, again, run

@@ -25,9 +25,9 @@ from raftctl import AsyncClient, Client
 from raftctl.client import models as m
 from raftctl.client.errors import BlobNotFound, RaftdError, Unavailable
 from raftd.base.digests import digest_of
-from tests.e2e.conftest import ProcessCluster
 from tests.raftd.backup.contents import read_contents
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster
+from tests.support.waiting import wait_until
 from tests.verification.workload import ledger
 from tests.verification.workload.checker import Checker, Sample
 from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView

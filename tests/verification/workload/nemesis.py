@@ -19,8 +19,8 @@ from raftctl.cluster import partitions
 from raftctl.cluster.partitions import Cut
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import is_alive, send_signal, wait_for_exit
-from tests.e2e.conftest import ProcessCluster
-from tests.support import wait_until
+from tests.support.process_cluster import ProcessCluster
+from tests.support.waiting import wait_until
 from tests.verification.workload.history import FAULT, History
 
 NODES = ("n1", "n2", "n3", "n4", "n5")

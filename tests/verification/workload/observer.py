@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 from raftctl.discovery.cluster_files import LOG, STDERR
 from raftctl.discovery.process import ProcessIdentity, is_alive
-from tests.e2e.conftest import ProcessCluster
+from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload.checker import Sample
 
 MIB = 1 << 20

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tests.e2e.conftest import ProcessCluster
+from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload import ledger
 from tests.verification.workload.audit import audit
 from tests.verification.workload.clients import (

@@ -15,12 +15,12 @@ from raftctl.client import errors
 from raftctl.discovery.endpoints import Endpoints
 from raftd.backup.archive import check_backup, create_backup, encode_manifest, finish_backup
 from raftd.errors import StorageError
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftd.backup.test_archive import ABOUT, WHOLE, content
 from tests.support.backups import backup_with_duplicate_task
 from tests.support.crash_points import in_new_process, kill_before_each_change
+from tests.support.sample_archive import ABOUT, WHOLE, build_archive
 
 
 def is_whole(path: Path) -> bool:
@@ -29,7 +29,7 @@ def is_whole(path: Path) -> bool:
 
 
 async def make(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.admin.backup(path, force=force)
 
 
@@ -68,7 +68,11 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
 
 @pytest.mark.parametrize(
     "before",
-    [b"", b"my thesis\n" * 100, content(encode_manifest(replace(ABOUT, cluster_id="00000000000000c2")))],
+    [
+        b"",
+        b"my thesis\n" * 100,
+        build_archive(encode_manifest(replace(ABOUT, cluster_id="00000000000000c2"))),
+    ],
     ids=["empty", "text", "another cluster"],
 )
 async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
@@ -81,7 +85,7 @@ async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
     assert path.read_bytes() == before
     await make(cluster, path, force=True)
     assert is_whole(path)
-    path.write_bytes(content(encode_manifest(ABOUT)))
+    path.write_bytes(build_archive(encode_manifest(ABOUT)))
     await make(cluster, path)
     assert is_whole(path)
 

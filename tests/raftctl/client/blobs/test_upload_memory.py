@@ -8,9 +8,9 @@ import pytest
 
 from raftctl.client.models import BlobRef
 from raftd.base.digests import Hash
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("size_bytes", [10, 1_000_000])
@@ -21,7 +21,7 @@ async def test_uploaded_data_is_freed_without_the_garbage_collector(
     request.addfinalizer(gc.enable)
     hashed, files = Hash(), weakref.WeakSet[io.BytesIO]()
     hashed.update(bytes(size_bytes))
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         for case in ("a new blob", "a blob that the cluster has"):
             files.add(file := io.BytesIO(bytes(size_bytes)))
             await client._transfers.put(BlobRef(hashed.digest(), size_bytes), file, TIMEOUT_S)

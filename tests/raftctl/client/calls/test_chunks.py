@@ -25,7 +25,7 @@ from raftd.tasks import chunks
 from raftd.tasks.context import current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
 gate = threading.Event()

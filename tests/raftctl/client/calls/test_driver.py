@@ -32,11 +32,11 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.scheduler.state.file_names import INLINE_BYTES, SURROUNDINGS_VARIABLE
 from raftd.services.scheduler import run_stream
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 DEADLINE_S = 20
 
@@ -353,7 +353,7 @@ def test_a_call_that_raises_system_exit_does_not_stop_the_client(
 async def test_a_call_that_raises_stop_iteration_can_be_awaited(
     cluster: ThreadedCluster, slots: Functions
 ) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RuntimeError, match="StopIteration"):
                 await client.call(next, iter(()))
@@ -361,7 +361,7 @@ async def test_a_call_that_raises_stop_iteration_can_be_awaited(
 
 async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, slots: Functions) -> None:
     cluster.hold()
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
@@ -372,7 +372,7 @@ async def test_cancelling_the_await_cancels_the_call(cluster: ThreadedCluster, s
 
 
 async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Functions) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
         assert await client.gather(futures) == [0, 2, 4, 6, 8]
@@ -385,7 +385,7 @@ async def test_a_future_can_be_awaited(cluster: ThreadedCluster, slots: Function
 async def test_waiting_on_the_loop_that_receives_the_result_is_refused(
     cluster: ThreadedCluster, slots: Functions
 ) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
         with pytest.raises(RuntimeError, match="await the future"):
             future.result()
@@ -598,12 +598,6 @@ def test_a_full_queue_is_waited_for(
     assert client.call(add, 1, 2).result(DEADLINE_S) == 3
 
 
-def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
-    """With such timeouts from the start, the first call of a client could fail on a busy machine."""
-    client._calls._sender.timeout_s = 0.1
-    client._calls._unreachable_timeout_s = unreachable_timeout_s
-
-
 @pytest.mark.usefixtures("_impatient")
 def test_calls_outlive_an_outage_that_is_not_too_long(cluster: ThreadedCluster, slots: Functions) -> None:
     with Client(cluster.endpoints) as client:
@@ -789,7 +783,7 @@ async def test_an_idle_stream_is_closed(
     cluster: ThreadedCluster, slots: Functions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "IDLE_TIMEOUT_S", 0.05)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         await eventually(lambda: cluster.connected() == 0, DEADLINE_S, "it is closed")
         assert await client.call(add, 1, 2) == 3
@@ -797,6 +791,6 @@ async def test_an_idle_stream_is_closed(
 
 async def test_without_calls_there_is_no_thread_for_futures(cluster: ThreadedCluster) -> None:
     before = set(threading.enumerate())  # a thread of an earlier test may still be ending
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.status()
         assert "raftctl-futures" not in [thread.name for thread in set(threading.enumerate()) - before]

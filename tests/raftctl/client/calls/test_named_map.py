@@ -14,11 +14,11 @@ import pytest
 from raftctl import Client, RaftExecutor
 from raftctl.client import errors, map_input
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import Functions
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
 
@@ -49,7 +49,7 @@ def test_the_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -
 
 @pytest.mark.usefixtures("slots")
 async def test_an_async_client_has_named_maps(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert await client.gather(client.with_options(name="vec").map(abs, [-1, -2])) == [1, 2]
         assert await client.gather(await client.futures("vec")) == [1, 2]
 

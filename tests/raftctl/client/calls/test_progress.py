@@ -16,7 +16,7 @@ from raftctl.client.calls.progress import (
     show_progress,
 )
 from raftctl.client.errors import ClusterLost
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_the_line_shows_counts_and_an_estimate() -> None:

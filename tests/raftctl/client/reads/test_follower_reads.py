@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from raftctl.client import errors
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         reads = client.from_follower()
         assert (await reads.status()).leader == "n1"
         cluster.stop("n1")

@@ -9,7 +9,7 @@ from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.sync_client import Client
 from raftd.services.scheduler import attempt_list
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 pytestmark = pytest.mark.cluster(2)
@@ -31,7 +31,7 @@ def ran(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCl
 
 
 async def test_the_history_is_read_from_a_follower(ran: ThreadedCluster) -> None:
-    async with client_of(ran) as client:
+    async with make_client(ran) as client:
         found = await client.attempts()
         lost, again, single = (found.row(number) for number in range(len(found)))
         first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
@@ -47,7 +47,7 @@ async def test_the_history_is_read_from_a_follower(ran: ThreadedCluster) -> None
 
 async def test_another_node_sends_the_history_if_one_does_not_answer(ran: ThreadedCluster) -> None:
     ran.stop("n2")
-    async with client_of(ran) as client:
+    async with make_client(ran) as client:
         assert len(await client.attempts()) == 3
         ran.stop("n1")
         with pytest.raises(errors.NodeUnreachable):

@@ -14,10 +14,10 @@ from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
 from raftctl.client.routing.probe import clock_correction_ms
 from raftd.pb import admin_pb2 as pb
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
     cluster.nodes["n1"].lie("WatchRaft", events=[first, third])
     cluster.nodes["n2"].lie("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         async with aclosing(client.admin.watch_raft(follow=False)) as updates:
             (update,) = [update async for update in updates]
         assert [(event.node, event.message) for event in update.events] == [
@@ -70,7 +70,7 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
                 seen.extend(update.events)
                 silent.extend(update.silent)
 
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
         following = asyncio.create_task(follow(client))
         await eventually(lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "n1 is asked again")
@@ -87,6 +87,6 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
 @pytest.mark.cluster(2)
 async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node answers"):
             await anext(client.admin.watch_raft())

@@ -15,10 +15,10 @@ from raftctl.client.routing import timeouts
 from raftctl.client.sync_client import Client
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 NOOP = Submission("noop")
 
@@ -39,7 +39,7 @@ async def test_a_watch_continues_on_another_node(
 ) -> None:
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 60.0)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         seen: list[WatchBatch] = []
         take = seen.append
 
@@ -66,7 +66,10 @@ async def test_a_watch_continues_on_another_node(
 @pytest.mark.cluster(2)
 async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Watch")
-    async with client_of(cluster) as client, aclosing(client.watch(from_index=cluster.index + 1)) as batches:
+    async with (
+        make_client(cluster) as client,
+        aclosing(client.watch(from_index=cluster.index + 1)) as batches,
+    ):
         first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
         await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
         cluster.lead("n2")
@@ -76,7 +79,7 @@ async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
 
 
 async def test_a_gap_is_reported(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(NOOP)
         cluster.forget_changes()
         await client.submit(NOOP)
@@ -88,7 +91,7 @@ async def test_a_gap_is_reported(cluster: ThreadedCluster) -> None:
 @pytest.mark.usefixtures("_impatient")
 @pytest.mark.cluster(3)
 async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
         ended: list[str] = []
@@ -111,7 +114,7 @@ async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) 
 
 async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
     """The change that ended t1 is missing: only reading the task again shows its end."""
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(NOOP)
         cluster.refuse("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(client.wait(["t1"]))
@@ -124,7 +127,7 @@ async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
 
 
 async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(NOOP)
         with pytest.raises(errors.WaitTimedOut) as raised:
             await client.wait(["t1"], timeout_s=0.2)
@@ -135,7 +138,7 @@ async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Threade
 
 
 async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         waiting = asyncio.create_task(client.wait_job(accepted.job_id))
@@ -148,7 +151,7 @@ async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
 
 
 async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout_s=30))
         task = asyncio.create_task(client.wait(["2"], timeout_s=30))
@@ -163,7 +166,7 @@ async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
 @pytest.mark.cluster(2)
 async def test_results_are_inline_or_checked_blobs(cluster: ThreadedCluster) -> None:
     picture = bytes(range(256)) * 20
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t1", inline=b"hello")
         cluster.end("t2", blob=picture)
@@ -188,7 +191,7 @@ async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Threa
     cluster.write("t1", long, b"oops\n")
     cluster.end("t1")
     cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
         text = {
             stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
@@ -205,7 +208,7 @@ async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
 ) -> None:
     monkeypatch.setattr(task_output, "CONFIRM_BYTES", 4)
     cluster.nodes["n1"].failures["ConfirmOutput"] = [Failure("unavailable")]
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
         cluster.write("t1", b"one\n", b"oops\n")
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
@@ -227,7 +230,7 @@ async def test_complete_output_is_read_although_the_last_confirmation_fails(clus
     cluster.write("t1", b"one\n")
     cluster.end("t1")
     cluster.refuse("ConfirmOutput", Failure("unavailable"))
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         async with asyncio.timeout(20):
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
 
@@ -252,7 +255,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
     cluster: ThreadedCluster, ends_first: bool
 ) -> None:
     """This happens when a large array is cancelled."""
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.admin.set_settings({"max_array": 2})
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
         if ends_first:
@@ -274,7 +277,7 @@ async def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
     cluster.write("t1", b"one\n")
     cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
     cluster.stop("n2")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
         cluster.nodes["n3"].always["Logs"] = Failure("peer_unreachable")
         with pytest.raises(errors.PeerUnreachable):

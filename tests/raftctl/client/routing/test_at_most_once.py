@@ -10,10 +10,10 @@ from grpc import ChannelConnectivity
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 DIGEST = "ab" * 32
 
@@ -79,7 +79,7 @@ def test_every_request_is_known_here() -> None:
 
 @pytest.mark.cluster(2)
 async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         for name, send in SENT_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
             cluster.refuse(method, Failure("", "connection reset"))
@@ -93,7 +93,7 @@ async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connec
     cluster: ThreadedCluster,
 ) -> None:
     """The node has answered a moment ago, so the client does not check it first."""
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.admin.settings()
         cluster.stop("n1")
         cluster.lead("n2")

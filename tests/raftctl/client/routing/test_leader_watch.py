@@ -13,9 +13,9 @@ from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb.admin_pb2 import WatchMembersRequest
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 NOOP = Submission("noop")
 
@@ -47,7 +47,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
 ) -> None:
     # The test would time out if the client waited for the silent leader.
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
-    async with client_of(cluster, timeout_s=60.0) as client:
+    async with make_client(cluster, timeout_s=60.0) as client:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
         cluster.pause("n1")
@@ -64,7 +64,7 @@ async def test_a_slow_leader_gets_each_request_only_once(
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("Get")
-    async with client_of(cluster, timeout_s=60.0) as client:
+    async with make_client(cluster, timeout_s=60.0) as client:
         reading = asyncio.ensure_future(read(client))
         await eventually(lambda: cluster.asked("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
@@ -88,7 +88,7 @@ async def test_clients_that_wait_send_nothing(
         silent_count += 1
 
     monkeypatch.setattr(WaitNotifier, "check", check)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await submit(client)
         job = await client.submit(Submission("noop", array=ArrayRange(0, 1)))
         await call(client)
@@ -113,7 +113,7 @@ async def test_clients_that_wait_send_nothing(
 
 async def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: ThreadedCluster) -> None:
     """The search for a new leader would go on, and `close` of the client would wait for it forever."""
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         address = cluster.nodes["n1"].address
         stream = client._router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), 0.0)
         assert await anext(stream) is None, "a read is under way"

@@ -24,10 +24,11 @@ from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import HANDLER_FAILED, ExitCode
 from raftd.pb.admin_pb2 import Cut
 from raftd.security import tls
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support import eventually, free_port
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 NOOP = Submission("noop")
 
@@ -50,7 +51,7 @@ async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: ThreadedClu
     cluster.lead("n3")
     for name in ("n1", "n2"):
         cluster.nodes[name].always["Cancel"] = not_leader(cluster)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await request(client)
         assert asked(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
         await request(client)
@@ -150,7 +151,7 @@ async def test_a_client_that_only_makes_calls_learns_new_members(
 
 @pytest.mark.cluster(3)
 async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
             await client.blob_get("0" * 64, timeout_s=5.0)
         cluster.stop("n3")
@@ -164,7 +165,7 @@ async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: Thre
 @pytest.mark.cluster(3)
 async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         cluster.stop("n3")
         assert (await client.cluster_view()).silent == ("n3",)
         assert (await client.cluster_view()).silent == ("n3",), "it is a member, but down"
@@ -176,7 +177,7 @@ async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch
 async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: ThreadedCluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         accepted = await client.submit(NOOP)
         assert accepted.duplicate
         assert list(cluster.tasks) == [accepted.task_id]
@@ -188,7 +189,7 @@ async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
 ) -> None:
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
     cluster.nodes["n1"].hangs.add("Cancel")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await request(client)
         count = cluster.nodes["n1"].calls["Cancel"]
         monkeypatch.setattr(
@@ -210,7 +211,7 @@ async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_hea
     """
     cluster.lead("n2")
     # If the node has answered before, the client tries it once more, because it may only be slow.
-    async with client_of(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_heard else 1)) as client:
+    async with make_client(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_heard else 1)) as client:
         if was_heard:
             assert (await client.admin.node_info("n1")).name == "n1"
         cluster.pause("n1")
@@ -240,7 +241,7 @@ async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedClu
         assert [chunk.data async for chunk in client.logs("t1")] == [b"a line\n"]
 
     for use in (put, get, logs):  # each with a new client
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             await use(client)
 
 
@@ -248,7 +249,7 @@ async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedClu
 async def test_a_blob_that_makes_progress_does_not_time_out(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
     data = b"x" * 18 * FRAME_BYTES
-    async with client_of(cluster, timeout_s=1.5) as client:
+    async with make_client(cluster, timeout_s=1.5) as client:
         stored = await client.blob_put(data)
         assert await client.blob_get(stored.digest) == data
 
@@ -260,7 +261,7 @@ async def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
     broken = Failure("", "Internal error from Core", status)
     for node in cluster.nodes.values():
         node.failures.update(BlobPut=[broken], BlobGet=[broken, replace(broken, after_applying=True)])
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         stored = await client.blob_put(b"x" * 600_000)
         assert await client.blob_get(stored.digest) == b"x" * 600_000
 
@@ -272,7 +273,7 @@ async def upload(client: AsyncClient) -> None:
 async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].failures["BlobPut"] = [Failure("", HANDLER_FAILED, grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match=HANDLER_FAILED):
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             await upload(client)
 
 
@@ -289,7 +290,7 @@ async def test_an_upload_is_repeated_if_its_last_step_fails(
 
     monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", fail_once)
     cluster.lead("n2")
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await upload(client)
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
@@ -297,13 +298,13 @@ async def test_an_upload_is_repeated_if_its_last_step_fails(
 async def test_a_late_election_is_waited_for(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.failures["Submit"] = [Failure("no_leader")] * 3
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         assert (await client.submit(NOOP)).task_id == "t1"
 
 
 @pytest.mark.cluster(2)
 async def test_a_final_error_is_raised_at_once(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         with pytest.raises(errors.UnknownKind) as raised:
             await client.submit(Submission("no-such-kind"))
         assert raised.value.exit_code is ExitCode.USAGE
@@ -327,7 +328,7 @@ async def test_after_a_wrong_token_no_other_node_is_tried(cluster: ThreadedClust
 async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
-    async with client_of(cluster, timeout_s=600) as client:
+    async with make_client(cluster, timeout_s=600) as client:
         with pytest.raises(errors.DiskFull):
             await client.blob_put(b"data")
         assert [node.calls["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
@@ -347,7 +348,7 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
     cluster.no_leader()
     for name in full:
         cluster.nodes[name].lie("NodeInfo", disk_full=True)
-    async with client_of(cluster, timeout_s=0.5) as client:
+    async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.Unavailable) as raised:
             await client.submit(NOOP)
         assert raised.value.message == message
@@ -357,7 +358,7 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
 async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     cluster.nodes["n1"].lie("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
-    async with client_of(cluster, timeout_s=0.5) as client:
+    async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)
         assert "1 of 1 voters are up" in raised.value.message
@@ -367,7 +368,7 @@ async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: Threa
 @pytest.mark.cluster(2)
 async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
-    async with client_of(cluster, timeout_s=0.3) as client:
+    async with make_client(cluster, timeout_s=0.3) as client:
         with pytest.raises(errors.NodeUnreachable) as raised:
             await client.submit(NOOP)
         assert raised.value.message == "no node answers (2 asked)"
@@ -375,7 +376,7 @@ async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: T
 
 
 async def test_submissions_that_come_together_travel_together(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         answers = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
         assert len({accepted.task_id for accepted in answers}) == 200
         assert sum(cluster.batches) == 200
@@ -385,7 +386,7 @@ async def test_submissions_that_come_together_travel_together(cluster: ThreadedC
 async def test_callers_that_submit_again_after_each_answer_share_their_requests(
     cluster: ThreadedCluster,
 ) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
 
         async def submit_often() -> None:
             for _ in range(5):
@@ -397,7 +398,7 @@ async def test_callers_that_submit_again_after_each_answer_share_their_requests(
 
 
 async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         batch = [NOOP, Submission("nonsense"), Submission("noop", priority=1 << 40), NOOP]
         good, bad, unfit, fine = await client.submit_many(batch)
         assert isinstance(bad, errors.UnknownKind)
@@ -407,7 +408,7 @@ async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: Thread
 
 
 async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedCluster) -> None:
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
         changed, ended = await client.set_priority("t1", "t2", priority=-4)
@@ -420,7 +421,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
 
 async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 10)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
         assert sum(asked(cluster, "List").values()) == 3
@@ -431,7 +432,7 @@ async def test_tasks_are_listed_by_their_ids_in_one_call(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 2)
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
 
         async def listed(*ids: str) -> list[str]:
             return [task.task_id async for task in client.tasks(task_ids=ids)]
@@ -485,7 +486,7 @@ async def test_every_try_says_how_old_the_request_id_is_by_then(
     cluster.nodes["n1"].failures["Submit"] = [lost]
     elapsed = iter(range(1_000_000, 9_000_000, 60_000))
     monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         await client.submit(NOOP)
         await client.submit(Submission("noop", request_id="nightly"))
     sent = [request.submissions[0] for request in cluster.requests("Submit")]
@@ -512,7 +513,7 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedClust
 async def test_an_unknown_outcome_also_names_what_is_missing(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
         assert isinstance(found, errors.OutcomeUnknown)
         assert found.message == (

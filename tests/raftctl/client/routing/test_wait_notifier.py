@@ -14,7 +14,7 @@ from raftctl.client.models import Submission
 from raftctl.client.sync_client import Client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.support import eventually, wait_until
+from tests.support.waiting import eventually, wait_until
 
 
 def enter(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftctl.commands.bench import measurements, timing
 from raftctl.commands.bench.measurements import Baseline, BenchResult, Measurement, Workbench, diagnose
 from raftd.errors import ExitCode
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import Functions
 from tests.raftctl.harness.shell import Shell
@@ -75,7 +75,7 @@ def test_other_work_goes_on_and_is_mentioned(
 
 async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster, slots: Functions) -> None:
     """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
-    async with client_of(cluster) as client:
+    async with make_client(cluster) as client:
         unfinished = asyncio.Event()
 
         async def round_(bench: Workbench, figure: BenchResult) -> None:

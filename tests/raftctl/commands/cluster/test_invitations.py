@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -18,13 +17,12 @@ from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc import authorization
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.commands import Uninvite
-from raftd.security import join_file
 from raftd.services.member_service import ServingMember
 from raftd.services.revocation import MemberVerifier
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.shell import Shell, use_invitation
 from tests.raftd.services.servers import channel_to
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -32,19 +30,12 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
-def become(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
-    """Replace the join file of the shell by that of a new invitation."""
-    token = cluster.invite(name, role).token
-    content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
-    join_file.write(Path(joined), content, replace=True)
-
-
 @pytest.mark.parametrize("role", ["viewer", "submitter"])
 def test_the_commands_that_show_the_cluster_work(
     cluster: ThreadedCluster, shell: Shell, joined: str, role: str
 ) -> None:
     cluster.start_worker("w1")
-    become(cluster, joined, "anna", role)
+    use_invitation(cluster, joined, "anna", role)
     for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
         ran = shell(*command.split())
         assert ran.code == 0, (command, ran.err)
@@ -70,7 +61,7 @@ def test_a_command_that_follows_ends_with_its_invitation(
 ) -> None:
     cluster.submit()
     cluster.write("t1", b"hello")
-    become(cluster, joined, "anna", "viewer")
+    use_invitation(cluster, joined, "anna", "viewer")
     node = cluster.nodes["n1"]
 
     def uninvite() -> None:

@@ -14,7 +14,7 @@ from raftd.errors import ExitCode
 from raftd.security import join_file
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.raftd.backup.test_archive import ABOUT, STATE, WHOLE, content
+from tests.support.sample_archive import ABOUT, STATE, WHOLE, build_archive
 
 HOSTS = ("m1:7411", "m2:7411")
 
@@ -70,7 +70,7 @@ def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     Path("local.backup").write_bytes(
-        content(encode_manifest(ABOUT), STATE, encode_member("one-machine", b""))
+        build_archive(encode_manifest(ABOUT), STATE, encode_member("one-machine", b""))
     )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks of a local cluster need" in capsys.readouterr().err

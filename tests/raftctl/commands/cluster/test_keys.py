@@ -38,8 +38,8 @@ from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.shell import Ran
-from tests.support import eventually, wait_until
 from tests.support.certificates import TOKEN, certified, signer_of
+from tests.support.waiting import eventually, wait_until
 
 OLD = signer_of(CLUSTER_ID)
 

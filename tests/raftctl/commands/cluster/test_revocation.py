@@ -26,8 +26,8 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
 from tests.support.certificates import client_encryption, signer_of
+from tests.support.waiting import wait_until
 
 TRUSTED = signer_of(CLUSTER_ID).certificate
 

@@ -20,7 +20,7 @@ from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Ran
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster(3)
 

@@ -8,7 +8,7 @@ from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.shell import Shell
-from tests.support import free_port
+from tests.support.ports import free_port
 
 LOST_ANSWER = Failure("", after_applying=True)
 

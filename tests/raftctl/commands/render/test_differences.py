@@ -9,10 +9,9 @@ from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import wait_until
 
 SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
   <integrator type="path"></integrator>
@@ -80,7 +79,7 @@ def test_the_command_prints_the_changes_and_the_other_way(
         "-o",
         str(tmp_path / "a.png"),
     )
-    rendering = Later(shell, *words)
+    rendering = BackgroundCommand(shell, *words)
     wait_until(cluster.all_watched, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = rendering.result().err.partition("error:")

@@ -4,17 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import queue
-import re
 import signal
-import subprocess
-import sys
 import termios
-import threading
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from itertools import islice
 from typing import Any
 
 import pytest
@@ -22,100 +13,15 @@ import pytest
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support import wait_until
-
-CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-"""Control sequences that move the cursor or set styles."""
+from tests.raftctl.harness.command_process import spawn_command
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("joined")
 
 
-class Typed:
-    """A running command. A test can wait for its lines."""
-
-    def __init__(
-        self,
-        cluster: ThreadedCluster,
-        *words: str,
-        terminal: tuple[int, int] | None = None,
-        reads: int | None = None,
-        stdin: int = subprocess.DEVNULL,
-    ) -> None:
-        """Start the command with pipes, or with stdout on a terminal of this size (lines and columns).
-
-        Args:
-            reads: number of lines after which stdout is closed; None for all.
-        """
-        addresses = ",".join(node.address for node in cluster.nodes.values())
-        out, err = os.openpty() if terminal is not None else os.pipe(), os.pipe()
-        if terminal is not None:
-            termios.tcsetwinsize(out[1], terminal)
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "raftctl", "--address", addresses, *words],
-            stdin=stdin,
-            stdout=out[1],
-            stderr=err[1],
-            env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
-        )
-        self.out: list[str] = []
-        self.err: list[str] = []
-        self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self._readers = [
-            threading.Thread(target=self._read, args=one)
-            for one in ((out[0], self.out, reads), (err[0], self.err, None))
-        ]
-        for descriptor in (out[1], err[1]):
-            os.close(descriptor)
-        for reader in self._readers:
-            reader.start()
-
-    def _read(self, descriptor: int, lines: list[str], limit: int | None) -> None:
-        # Reading fails when the program at the other end of a terminal has ended.
-        with open(descriptor) as stream, suppress(OSError):
-            for line in islice(stream, limit):
-                lines.append(CONTROL.sub("", line))
-                if lines is self.out:
-                    self._unread.put(lines[-1])
-
-    def line(self, containing: str) -> str:
-        """Return the next line of stdout that contains this text."""
-        end = time.monotonic() + 20
-        while containing not in (line := self._unread.get(timeout=max(end - time.monotonic(), 0))):
-            pass
-        return line
-
-    def interrupt(self) -> int:
-        """Press Ctrl-C, and return the exit code."""
-        self.process.send_signal(signal.SIGINT)
-        return self.end()
-
-    def end(self) -> int:
-        code = self.process.wait(20)
-        for reader in self._readers:
-            reader.join()
-        return code
-
-
-@contextmanager
-def typed(
-    cluster: ThreadedCluster,
-    *words: str,
-    terminal: tuple[int, int] | None = None,
-    reads: int | None = None,
-    stdin: int = subprocess.DEVNULL,
-) -> Iterator[Typed]:
-    running = Typed(cluster, *words, terminal=terminal, reads=reads, stdin=stdin)
-    try:
-        yield running
-    finally:
-        if running.process.poll() is None:
-            running.process.kill()
-        running.end()
-
-
 @pytest.mark.cluster(3)
 def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: ThreadedCluster) -> None:
-    with typed(cluster, "status", "--watch") as watching:
+    with spawn_command(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         wait_until(cluster.all_watched, 60, "the watch is open")
         cluster.submit()
@@ -133,7 +39,7 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
 @pytest.mark.cluster(3)
 def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
-    with typed(cluster, "status", "--watch", terminal=(24, 80)) as watching:
+    with spawn_command(cluster, "status", "--watch", terminal=(24, 80)) as watching:
         watching.line("n1 leads")
         cluster.lead("n2")
         watching.line("n2 leads")
@@ -149,7 +55,7 @@ def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code
     with (
         open(outer, "wb", buffering=0) as keys,
         open(inner, "rb"),
-        typed(cluster, "status", "--watch", terminal=(24, 80), stdin=inner) as watching,
+        spawn_command(cluster, "status", "--watch", terminal=(24, 80), stdin=inner) as watching,
     ):
         watching.line("Free Nodes")
         assert termios.tcgetattr(inner) != before
@@ -163,7 +69,7 @@ def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code
 
 @pytest.mark.cluster(2)
 def test_a_new_leader_is_shown_with_the_previous_one(cluster: ThreadedCluster) -> None:
-    with typed(cluster, "status", "--watch") as watching:
+    with spawn_command(cluster, "status", "--watch") as watching:
         watching.line("leader n1")
         cluster.no_leader()
         assert "n1 no longer leads, and there is no new leader yet" in watching.line(" no longer ")
@@ -174,7 +80,7 @@ def test_a_new_leader_is_shown_with_the_previous_one(cluster: ThreadedCluster) -
 
 
 def test_as_json_every_line_is_a_status_with_its_changes(cluster: ThreadedCluster) -> None:
-    with typed(cluster, "status", "--watch", "-o", "json") as watching:
+    with spawn_command(cluster, "status", "--watch", "-o", "json") as watching:
         first: dict[str, Any] = json.loads(watching.line("{"))
         assert first["leader"] == "n1"
         assert not any(change["task_id"] for change in first["changes"])
@@ -193,7 +99,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
 ) -> None:
     if words[0] == "task":
         cluster.submit()
-    with typed(cluster, *words) as waiting:
+    with spawn_command(cluster, *words) as waiting:
         wait_until(cluster.all_watched, 60, "it waits")
         assert waiting.interrupt() == ExitCode.INTERRUPTED
         assert waiting.out == (["submitted t1\n"] if words[0] == "submit" else [])
@@ -202,7 +108,7 @@ def test_after_ctrl_c_the_task_continues_and_can_be_cancelled(
 
 
 def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
-    with typed(cluster, "run", "--array", "1-2", "ls") as running:
+    with spawn_command(cluster, "run", "--array", "1-2", "ls") as running:
         wait_until(cluster.all_watched, 60, "it waits")
         assert running.interrupt() == ExitCode.INTERRUPTED
         assert running.err[-1] == "j1: 2 tasks cancelled; to run them again: raftctl retry j1 --failed\n"
@@ -223,6 +129,6 @@ def test_a_command_ends_when_its_reader_does(cluster: ThreadedCluster, words: tu
     """As in ``raftctl status --watch | head -1``. Nothing changes, so the command prints no second line."""
     cluster.submit()
     cluster.write("t1", b"first line\n")
-    with typed(cluster, *words, reads=1) as running:
+    with spawn_command(cluster, *words, reads=1) as running:
         assert running.end() == ExitCode.ERROR
         assert (len(running.out), running.err) == (1, [])

@@ -15,11 +15,10 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -28,8 +27,8 @@ def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def started(shell: Shell, cluster: ThreadedCluster, *words: str) -> Later:
-    running = Later(shell, *words)
+def started(shell: Shell, cluster: ThreadedCluster, *words: str) -> BackgroundCommand:
+    running = BackgroundCommand(shell, *words)
     wait_until(cluster.all_watched, 30, "the watch is open")
     return running
 
@@ -89,7 +88,7 @@ def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: ThreadedClu
     assert ran.code == ExitCode.TASK_FAILED
     assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
 
-    waiting = Later(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
+    waiting = BackgroundCommand(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
     wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
     cluster.end("t3")
     cluster.end("t4", pb.TASK_STATE_FAILED, reason="boom")

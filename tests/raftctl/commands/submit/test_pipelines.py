@@ -19,10 +19,9 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, pack
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +36,7 @@ def commands(cluster: ThreadedCluster) -> list[str]:
 
 
 def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = Later(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
+    running = BackgroundCommand(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
     cluster.end("t1", files={"a.o": b"first"})
     wait_until(Path("built/a.o").exists, 30, "the file has arrived while other tasks run")
     Path("inner").write_text("second")
@@ -136,7 +135,7 @@ def test_a_file_that_cannot_be_written_is_named_with_the_way_to_get_it(
     Path("taken").mkdir()
     Path("inner").touch()
     pack({"a": Path("inner"), "b": Path("inner")}, Path("archive"))
-    running = Later(shell, "run", "--array", "1-2", "--out", "*", "cc")
+    running = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "*", "cc")
     cluster.end("t1", files={"taken": b""})
     cluster.end("t2", files={"./": Path("archive").read_bytes()})
     err = running.result().err
@@ -235,7 +234,7 @@ def test_resume_submits_only_what_is_missing_and_fetches_all_files(
     # The new value changes the indexes of the others, and its blank changes the arguments of all tasks.
     words = ("--resume", *options, "--each", "x=n w,a,b,c", "work >{x}.txt")
     assert shell("run", "--dry-run", *words).out == "work >'n w'.txt\nwork >b.txt\n"
-    running = Later(shell, "run", *words)
+    running = BackgroundCommand(shell, "run", *words)
     cluster.end("t4", files={"n w.txt": b""})
     cluster.end("t5", files={"b.txt": b""})
     cluster.end("t3", files={"c.txt": b""})

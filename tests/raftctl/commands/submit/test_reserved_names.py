@@ -13,7 +13,7 @@ from raftctl.client.errors import InvalidRequest
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("name", ["1", "t3", "j2", "1-5", "2024-01", "last", "all", "1,t2", "9" * 20])

@@ -12,7 +12,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Fire
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support import wait_until
+from tests.support.waiting import wait_until
 
 RARE = "0 0 */28 2 1#5"
 """A 29 February that is a Monday. The next one is in 2044, so only the test fires this schedule."""

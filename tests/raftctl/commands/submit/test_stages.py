@@ -11,12 +11,11 @@ import pytest
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
-from tests.e2e.test_docs import Command, File, recipe
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.raftctl.harness.slots import PlayedSlots
-from tests.support import wait_until
+from tests.support.doc_examples import Command, File, recipe
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -153,7 +152,7 @@ def test_resume_does_not_count_on_a_task_that_is_being_cancelled(
     cluster.start("t1")
     cluster.propose(Cancel(task_id=1))
     asked = cluster.asked("Get")
-    again = Later(shell, *words)
+    again = BackgroundCommand(shell, *words)
     wait_until(lambda: cluster.asked("Get") > asked, 10, "the command waits for t1")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     assert (again.result().code, list(cluster.tasks)) == (0, ["t1", "t2"])

@@ -13,10 +13,9 @@ from raftd.errors import ExitCode, JobNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import ArraySpec
-from tests.raftctl.commands.test_task_lifecycle import Later
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
-from tests.support import eventually, wait_until
+from tests.raftctl.harness.shell import BackgroundCommand, Shell
+from tests.support.waiting import eventually, wait_until
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(PAGE_SIZE + 5, marks=pytest.mark.ci)])
@@ -47,7 +46,7 @@ def test_wait_includes_retries_and_reused_tasks(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     shell("retry", "j1", "--failed")
     cluster.end(first, pb.TASK_STATE_SUCCEEDED, first.encode())
-    waiting = Later(shell, "wait", job_id)
+    waiting = BackgroundCommand(shell, "wait", job_id)
     wait_until(lambda: cluster.asked("Watch"), 30, "the command waits")
     cluster.end(last, pb.TASK_STATE_SUCCEEDED, last.encode())
     ran = waiting.result()
@@ -87,7 +86,7 @@ def test_wait_says_that_the_work_is_paused(
     cluster.hold()
     cluster.submit(array=ArraySpec(1, 1))
     shell("pause", ident)
-    waiting = Later(shell, "wait", ident)
+    waiting = BackgroundCommand(shell, "wait", ident)
     wait_until(lambda: said, 30, "a note")
     cluster.propose(Cancel(job_id=1))
     waiting.result()

@@ -8,15 +8,15 @@ import pytest
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import errors
 from raftctl.commands.waiting import follow, progress
-from tests.raftctl.conftest import client_of
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 async def test_the_line_of_a_running_task_has_its_node_and_its_progress(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
-    async with client_of(cluster, TIMEOUT_S) as client:
+    async with make_client(cluster, TIMEOUT_S) as client:
         assert str(await progress._poll_task(client, "t1")).startswith("t1 runs on n1, ")
         cluster.nodes["n1"].lies["Status"] = lambda status: setattr(status.executing[0], "progress", 0.5)
         assert re.match("t1 .* 50%, n1, ", str(await progress._poll_task(client, "t1")))
@@ -41,7 +41,7 @@ async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(
     cluster.submit()
     with pytest.MonkeyPatch.context() as patch:  # undo this before the cluster undoes its own change
         patch.setattr(follow, "_PENDING_NOTICE_DELAY_S", 0)
-        async with client_of(cluster, TIMEOUT_S) as client:
+        async with make_client(cluster, TIMEOUT_S) as client:
             watch = follow.TaskWatch(await client.task("t1"))
             waiting = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")

@@ -55,8 +55,8 @@ from raftd.scheduler.state.replies import Accepted
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.test_raft_node import a_submit
-from tests.support import eventually
+from tests.raftd.node.proposals import make_submit
+from tests.support.waiting import eventually
 
 HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
 
@@ -79,7 +79,7 @@ async def attached(member: Member, name: str, store_id: int, *, slots: int = 1) 
 
 async def running(member: Member, executor: FakeExecutor, count: int = 1, **spec: Any) -> list[Assignment]:
     """Submit tasks, wait until the executor has started them, and return their assignments."""
-    replies = await member.node.propose([a_submit(f"t{n}", **spec) for n in range(count)], timeout=10)
+    replies = await member.node.propose([make_submit(f"t{n}", **spec) for n in range(count)], timeout=10)
     assert all(isinstance(reply, Accepted) for reply in replies)
     await eventually(lambda: len(executor.started) == count, 10, "the assignments")
     return list(executor.started.values())
@@ -165,7 +165,7 @@ async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
         await eventually(lambda: silent.welcomed, 10, "the welcome")
         other = FakeExecutor("w1", 101, slots=0).attach(leader)
         await eventually(lambda: other.renewals, 10, "a renewal")
-        (reply,) = await leader.node.propose([a_submit("a")], timeout=10)
+        (reply,) = await leader.node.propose([make_submit("a")], timeout=10)
         assert isinstance(reply, Accepted)
         # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
         other.beat(2)
@@ -194,7 +194,7 @@ async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
         await eventually(lambda: staying.started, 10, "the assignment to another")
         await leaving.detach()
         back = FakeExecutor("n1", 1, incarnation=2).attach(leader)
-        (reply,) = await leader.node.propose([a_submit("b")], timeout=10)
+        (reply,) = await leader.node.propose([make_submit("b")], timeout=10)
         assert isinstance(reply, Accepted)
         await eventually(lambda: back.started, 10, "the assignment to the node that has registered again")
         assert list(leaving.started) == [ran.token]
@@ -387,7 +387,7 @@ async def test_large_assignments_are_split_into_valid_messages(large: dict[str, 
         first = await attached(leader, "n1", 1, slots=40)
         sizes: list[int] = []
         for number in range(40):
-            await leader.node.propose([a_submit(f"t{number}", **large)], timeout=10)
+            await leader.node.propose([make_submit(f"t{number}", **large)], timeout=10)
         await eventually(lambda: len(first.started) == 40, 10, "the assignments")
         await first.detach()
 
@@ -493,7 +493,7 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
         old = executors[2].attach(leader)
         await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
         assert leader.sessions.newest_format() == FORMAT - 1
-        await leader.node.propose([a_submit("a", delay_ms=60_000)], timeout=10)
+        await leader.node.propose([make_submit("a", delay_ms=60_000)], timeout=10)
         assert leader.state.format == FORMAT - 1
 
         await old.detach()

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -19,34 +17,11 @@ from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import FencingToken
 from raftd.security.attempt_tokens import derive_token, new_seal
 from raftd.services.revocation import MemberVerifier
-from raftd.transport.channels import Metadata, open_channel
-from raftd.wire.stream import WRITE_FAILED
+from raftd.transport.channels import open_channel
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.node import Node
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.certificates import client_encryption
-
-ATTEMPT = AttemptId(17, FencingToken(2, 5))
-
-
-async def refusal(
-    channel: grpc.aio.Channel, service: str, method: str, token: str, more: Metadata = ()
-) -> str:
-    """Make a call with an empty request, and return the code with which it was refused; empty if it was accepted."""
-    call: Any = channel.stream_stream(f"/raftd.v1.{service}/{method}")(
-        metadata=(("authorization", f"Bearer {token}"), *more)
-    )
-    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
-        await call.write(b"")
-        await call.done_writing()
-        while await call.read() is not grpc.aio.EOF:
-            continue
-    # Sometimes gRPC reports a failed write instead of the reason of a refusal. Then try again.
-    if await call.details() == WRITE_FAILED:
-        return await refusal(channel, service, method, token, more)
-    if await call.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
-        return str(dict(await call.trailing_metadata())["raftd-error"])
-    return ""
 
 
 @pytest.fixture(scope="module")

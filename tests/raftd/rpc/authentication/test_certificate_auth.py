@@ -25,10 +25,10 @@ from raftd.transport.channels import LocalNode, Metadata, RemoteNode, rpc_metada
 from raftd.transport.member_client import NODE_INFO
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import FORWARDED_KEY, PeerClient, Purpose
-from tests.raftd.rpc.authentication.test_attempt_tokens import refusal
+from tests.raftd.rpc.callers import rejection_code
 from tests.raftd.services.servers import CLUSTER, make_host, serving
-from tests.support import free_port
 from tests.support.certificates import TOKEN, certified, client_encryption, member_node, signer_of
+from tests.support.ports import free_port
 
 SIGNER = signer_of(CLUSTER)
 CLIENT = client_encryption(CLUSTER)
@@ -78,7 +78,7 @@ async def test_calls_are_accepted_only_from_the_owner_of_the_certificate(
     host = make_host(tmp_path)
     async with serving(host), open_channel(host.address, (), caller) as channel:
         for service, method in all_methods():
-            assert await refusal(channel, service, method, TOKEN, metadata), (service, method)
+            assert await rejection_code(channel, service, method, TOKEN, metadata), (service, method)
 
 
 async def test_the_port_for_nodes_demands_a_certificate(tmp_path: Path) -> None:

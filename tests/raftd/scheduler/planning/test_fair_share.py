@@ -8,9 +8,9 @@ import pytest
 
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec
-from tests.raftd.scheduler.planning.test_prefetch import Leader, placed_at_once
-from tests.raftd.scheduler.planning.test_resource_requests import cluster, needs, running
-from tests.raftd.scheduler.reads.test_explain import explained
+from tests.raftd.scheduler.planning.leader import Leader, placed_at_once
+from tests.raftd.scheduler.planning.resources import cluster, needs, running
+from tests.raftd.scheduler.reads.explanations import explain_task
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
@@ -46,7 +46,7 @@ def test_two_owners_get_six_of_twelve_slots_each(wanted: Needs | None) -> None:
     for ended in range(1, 20):
         end_oldest(leader)
         assert slots_of(world) == {"anna": 12 - min(ended, 6), "ben": min(ended, 6)}
-    assert "2 owners" in explained(world, 30).waits[1]
+    assert "2 owners" in explain_task(world, 30).waits[1]
 
 
 def test_slots_count_and_not_tasks_and_priority_counts_only_for_one_owner() -> None:

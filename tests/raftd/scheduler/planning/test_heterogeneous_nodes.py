@@ -11,7 +11,7 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import RETURN_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptEnded
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
-from tests.raftd.scheduler.planning.test_prefetch import Leader
+from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 CALL = TaskSpec("python", ("3.11",), program="a")

@@ -17,9 +17,9 @@ from raftd.scheduler.planning.planner import (
 from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import ArraySpec, TaskSpec
-from tests.raftd.scheduler.planning.test_prefetch import Leader, leading
+from tests.raftd.scheduler.planning.leader import Leader, leading
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
-from tests.support import calls_of
+from tests.support.profiling import count_calls
 
 
 def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
@@ -87,7 +87,7 @@ def test_overdue_slots_are_not_examined_again_for_each_task() -> None:
         world.later(OVERDUE_MS + 1)
         leader.applied(registration("n2"))
         submit_short(world, 100)
-        return calls_of(leader.plan)
+        return count_calls(leader.plan)
 
     assert calls_for_a_plan(100) < 2 * calls_for_a_plan(1)
 
@@ -96,8 +96,8 @@ def test_a_submission_does_not_make_a_whole_plan_to_see_that_older_tasks_can_sta
     world, leader = farm(100)
     submit_short(world, 1_000)
     view, batch = PlanningView(world.state, leader.in_flight), [submission("b", TaskSpec("noop"))]
-    calls = calls_of(lambda: place_new_tasks(view, Observations(), batch, world.now_ms))
-    assert calls < calls_of(leader.plan) / 10
+    calls = count_calls(lambda: place_new_tasks(view, Observations(), batch, world.now_ms))
+    assert calls < count_calls(leader.plan) / 10
 
 
 def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,10 +1,6 @@
 """Tests of the leader's plans: their commands, their order and their cost."""
 
-import sys
-from collections.abc import Callable
 from functools import partial
-from types import FrameType
-from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,10 +16,8 @@ from raftd.scheduler.planning.planner import (
 )
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import (
-    Batch,
     Cancel,
     Command,
-    Header,
     MarkStopping,
     NodeLost,
     Occupy,
@@ -42,6 +36,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
+from tests.raftd.scheduler.planning.costs import apply_unchecked, calls_of
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT
 
@@ -310,23 +305,6 @@ def test_plans_are_accepted_keep_the_order_and_leave_no_slot_idle(
             ] or task_id in {command.task_id for command in on_the_way if isinstance(command, Occupy)}
 
 
-def calls_of(function: Callable[[], Any]) -> int:
-    """Return how many Python and C functions a call enters. This measures its cost without a clock."""
-    count = 0
-
-    def note(frame: FrameType, event: str, argument: object) -> None:
-        nonlocal count
-        if event in ("call", "c_call"):
-            count += 1
-
-    sys.setprofile(note)
-    try:
-        function()
-    finally:
-        sys.setprofile(None)
-    return count
-
-
 MANY_TASKS = min(10_000 * EFFORT, 100_000)
 
 
@@ -342,11 +320,6 @@ def world_with(pending: int, nodes: int) -> SchedulerWorld:
     apply_unchecked(world, *commands)
     assert queries.count_tasks(world.state).pending == pending
     return world
-
-
-def apply_unchecked(world: SchedulerWorld, *commands: Command) -> None:
-    """Apply an entry without the checks of the invariants, which would walk over 100,000 records."""
-    world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), commands))
 
 
 def test_the_cost_of_a_placement_does_not_depend_on_the_number_of_tasks_and_nodes() -> None:

@@ -4,84 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
+from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.planning.prefetch import (
     LATE_MS,
     MAX_WAIT_US,
     OVERDUE_MS,
-    Prefetcher,
     RunTimeEstimator,
-    plan_retractions,
 )
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
 from raftd.scheduler.state.model import (
     ArraySpec,
     AttemptOutcome,
     Eligibility,
-    Settings,
     StopReason,
     TaskSpec,
     TaskState,
 )
-from raftd.scheduler.state.replies import Effect, Rejection
+from tests.raftd.scheduler.planning.leader import leading, placed_at_once
 from tests.raftd.scheduler.world import SchedulerWorld, submission
-
-
-class Leader:
-    """The leader's planner for one `SchedulerWorld`. It learns run times from the applied entries."""
-
-    def __init__(self, world: SchedulerWorld) -> None:
-        self.world = world
-        self.in_flight = InFlight()
-        self.lines = Prefetcher(world.state.nodes)
-        self.silent: frozenset[str] = frozenset()
-
-    def plan(self) -> tuple[Command, ...]:
-        view = PlanningView(self.world.state, self.in_flight, self.lines, self.world.last_plan)
-        commands = plan(view, Observations(disconnected=self.silent), self.world.now_ms)
-        self.in_flight.add(commands)
-        return commands
-
-    def applied(self, *commands: Command) -> None:
-        outcome = self.world.apply(*commands)
-        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
-        self.in_flight.remove(commands)
-        self.learn(self.world.effects)
-
-    def learn(self, effects: list[Effect]) -> None:
-        self.lines.observe(effects)
-
-    def place(self) -> None:
-        """Plan and apply until there is nothing to do."""
-        while commands := self.plan():
-            self.applied(*commands)
-
-    def seen(self, kind: str, *run_ms: int) -> None:
-        """Run tasks of this kind with these run times, so that the planner learns how long they take."""
-        for each_ms in run_ms:
-            task_id = self.world.submit(kind)
-            self.world.occupy(task_id)
-            self.learn(self.world.effects)
-            self.world.later(each_ms)
-            self.end(task_id, each_ms)
-
-    def end(self, task_id: int, run_ms: int = 1) -> None:
-        self.world.end(task_id, started_at_ms=self.world.now_ms - run_ms)
-        self.learn(self.world.effects)
-
-    def withdrawals(self) -> list[int]:
-        """Return the ids of the reserved tasks that the leader would return to the queue now."""
-        found = plan_retractions(
-            self.world.state,
-            self.lines.run_times,
-            self.in_flight.stopping,
-            self.silent,
-            self.world.now_ms,
-            self.world.last_plan.missing,
-        )
-        commands = list(found)
-        assert all(command.reason is StopReason.WITHDRAWN for command in commands)
-        return [command.task_id for command in commands]
 
 
 def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
@@ -90,11 +30,6 @@ def reserved(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
         for command in commands
         if isinstance(command, Occupy) and command.reserve
     ]
-
-
-def leading(*names: str, slots: int = 1, reserve_depth: int = 4) -> tuple[SchedulerWorld, Leader]:
-    world = SchedulerWorld(names or ("n1",), slots=slots, settings=Settings(reserve_depth=reserve_depth))
-    return world, Leader(world)
 
 
 def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
@@ -340,13 +275,6 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
         leader.place()
     assert world.executing() == {("n1", 0): wide, ("n1", 1): wide}
     assert world.queue() == later
-
-
-def placed_at_once(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
-    view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.last_plan)
-    commands = place_new_tasks(view, Observations(disconnected=leader.silent), batch, leader.world.now_ms)
-    leader.in_flight.add(commands)
-    return [(each.position, each.offset, each.node, each.slot) for each in commands]
 
 
 def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> None:

@@ -10,9 +10,10 @@ from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import ArraySpec, Needs, Settings, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.resources import rounded_up
-from tests.raftd.scheduler.planning.test_planner import apply_unchecked, calls_of
-from tests.raftd.scheduler.planning.test_prefetch import Leader, placed_at_once
-from tests.raftd.scheduler.reads.test_explain import explained, reasons
+from tests.raftd.scheduler.planning.costs import apply_unchecked, calls_of
+from tests.raftd.scheduler.planning.leader import Leader, placed_at_once
+from tests.raftd.scheduler.planning.resources import LABELS, cluster, needs, running
+from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
     SchedulerWorld,
     graph,
@@ -21,25 +22,6 @@ from tests.raftd.scheduler.world import (
     resubmission,
     submission,
 )
-
-LABELS = (("gpus", "0,1"), ("mem", "8G"))
-
-
-def needs(mem: int = 0, gpus: float = 0, **limits: int) -> Needs:
-    """Return needs with the memory in GiB."""
-    return Needs(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
-
-
-def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:
-    """Return nodes with 8G and two GPUs each."""
-    world = SchedulerWorld(settings=settings)
-    for number in range(1, nodes + 1):
-        world.register(f"n{number}", slots=slots, labels=LABELS)
-    return world
-
-
-def running(world: SchedulerWorld) -> list[int]:
-    return sorted(set(world.executing().values()))
 
 
 def started(world: SchedulerWorld, *all_needs: Needs | None) -> list[int]:
@@ -79,7 +61,7 @@ def test_a_task_that_is_larger_than_all_nodes_blocks_no_other(wanted: Needs) -> 
     world = cluster(slots=2)
     huge, *others = started(world, wanted, needs(8, 2, db=1), None)
     assert running(world) == others
-    assert not explained(world, huge).nodes[0].fits
+    assert not explain_task(world, huge).nodes[0].fits
 
 
 def test_tasks_go_on_if_labels_are_lowered_and_new_ones_wait() -> None:
@@ -122,7 +104,7 @@ def test_a_large_task_starts_although_small_ones_keep_coming(
         world.place()
         if task_id in running(world):
             return
-    raise AssertionError(explained(world, task_id))
+    raise AssertionError(explain_task(world, task_id))
 
 
 def test_while_gpu_tasks_wait_other_tasks_use_all_slots_but_one() -> None:
@@ -159,7 +141,7 @@ def test_reservations_do_not_keep_a_task_from_the_node_that_has_its_gpu() -> Non
         if task_id in running(world):
             return
         leader.end(world.on_slot("n2")[0])
-    raise AssertionError(explained(world, task_id))
+    raise AssertionError(explain_task(world, task_id))
 
 
 @pytest.mark.parametrize(
@@ -177,18 +159,18 @@ def test_nothing_is_kept_for_a_task_that_needs_what_a_waiting_task_has(
     world = cluster()
     parent_id, large_id, child_id = started(world, parent, large, child)
     assert running(world) == [parent_id]
-    assert f"kept for t{large_id}" in explained(world, child_id).summary
+    assert f"kept for t{large_id}" in explain_task(world, child_id).summary
     world.wait(parent_id)
     world.place()
     assert running(world) == [parent_id, child_id]
-    assert f"t{parent_id} waits for other tasks" in explained(world, large_id).summary
+    assert f"t{parent_id} waits for other tasks" in explain_task(world, large_id).summary
 
 
 def test_an_explanation_names_what_is_missing_and_who_has_it() -> None:
     world = cluster()
     world.register("n2")
     *_, task_id = started(world, needs(mem=6), needs(gpus=0.5, db=1), needs(4, 2, db=1))
-    assert reasons(explained(world, task_id)) == {
+    assert reasons(explain_task(world, task_id)) == {
         "n1": (
             "its memory is used by t1: 2G free, 4G needed",
             "its GPUs are used by t2: 1.5 free, 2 needed",

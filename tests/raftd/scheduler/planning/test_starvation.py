@@ -9,8 +9,8 @@ import pytest
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, current_holds
 from raftd.scheduler.state.commands import Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
-from tests.raftd.scheduler.planning.test_planner import apply_unchecked
-from tests.raftd.scheduler.planning.test_resource_requests import cluster, needs, running
+from tests.raftd.scheduler.planning.costs import apply_unchecked
+from tests.raftd.scheduler.planning.resources import cluster, needs, running
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 

@@ -12,15 +12,8 @@ from raftd.scheduler.state.model import (
     StopReason,
     TaskSpec,
 )
+from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import SchedulerWorld, submission
-
-
-def explained(world: SchedulerWorld, task_id: int, *silent: str) -> Explanation:
-    return explain(world.state, world.task(task_id), world.now_ms, frozenset(silent))
-
-
-def reasons(explanation: Explanation) -> dict[str, tuple[str, ...]]:
-    return {verdict.node: verdict.reasons for verdict in explanation.nodes}
 
 
 def after(world: SchedulerWorld, *dependencies: Dependency, delay_ms: int = 0) -> int:
@@ -43,19 +36,19 @@ def test_a_running_or_ended_task_is_explained() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
-    assert explained(world, task_id) == Explanation(
+    assert explain_task(world, task_id) == Explanation(
         world.task(task_id), "t1 runs on n1, slots 0, 1, attempt 1"
     )
     world.stop(task_id, StopReason.DRAINED)
-    assert explained(world, task_id).summary.endswith("asked to stop: its node is drained")
+    assert explain_task(world, task_id).summary.endswith("asked to stop: its node is drained")
     world.end(task_id)
-    assert explained(world, task_id).summary == "t1 has succeeded"
+    assert explain_task(world, task_id).summary == "t1 has succeeded"
     failed = world.submit()
     world.run(failed, AttemptOutcome.FAILED)
-    assert explained(world, failed).summary == "t2 has failed: boom"
+    assert explain_task(world, failed).summary == "t2 has failed: boom"
     cancelled = world.submit()
     world.cancel(cancelled)
-    assert explained(world, cancelled).summary == "t3 was cancelled: cancelled"
+    assert explain_task(world, cancelled).summary == "t3 was cancelled: cancelled"
 
 
 def test_dependencies_are_listed_with_their_states() -> None:
@@ -63,7 +56,7 @@ def test_dependencies_are_listed_with_their_states() -> None:
     first, second = world.submit(), world.submit()
     world.occupy(first)
     waiting = after(world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500)
-    explanation = explained(world, waiting)
+    explanation = explain_task(world, waiting)
     assert explanation.waits == (
         "t1 (running) to succeed",
         "t2 (pending) to end",
@@ -77,14 +70,14 @@ def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
     job = world.submit_array(3)
     waiting = after(world, Dependency(job.job_id or 0, job=True))
     world.run(job.first_task_id)
-    assert explained(world, waiting).waits == ("all tasks of j1 to succeed (2 have not ended)",)
+    assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 have not ended)",)
 
 
 def test_the_time_and_reason_of_a_retry_are_explained() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
-    wait = explained(world, task_id).waits[0]
+    wait = explain_task(world, task_id).waits[0]
     assert wait.startswith("the retry after attempt 1 (failed), in ")
 
 
@@ -101,7 +94,7 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
     world.set_eligibility("n4", Eligibility.DRAINING)
     world.occupy(world.submit(), "n7")
     task_id = world.submit(require=(("gpu", "a100"),), slots=2)
-    explanation = explained(world, task_id, "n5")
+    explanation = explain_task(world, task_id, "n5")
     assert reasons(explanation) == {
         "n1": (
             "it does not offer tasks of kind noop",
@@ -122,7 +115,9 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
 def test_a_task_that_no_node_can_run_is_explained() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit(require=(("gpu", ""),))
-    assert explained(world, task_id).summary == "t1 waits for a node that can run it; none of the 2 nodes can"
+    assert (
+        explain_task(world, task_id).summary == "t1 waits for a node that can run it; none of the 2 nodes can"
+    )
 
 
 def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
@@ -135,7 +130,7 @@ def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
     world.submit("sleep")
     task_id = world.submit()
     world.submit()
-    explanation = explained(world, task_id)
+    explanation = explain_task(world, task_id)
     assert explanation.ahead == 2
     assert (
         explanation.summary
@@ -146,7 +141,7 @@ def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
 
 def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
     world = SchedulerWorld(["n1"])
-    explanation = explained(world, world.submit())
+    explanation = explain_task(world, world.submit())
     assert explanation.summary == "t1 is about to start"
     assert explanation.waits == ()
     assert explanation.nodes[0].available
@@ -157,12 +152,12 @@ def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
     world.occupy(world.submit())
     big = world.submit(slots=2)
     small = world.submit()
-    assert reasons(explained(world, small)) == {
+    assert reasons(explain_task(world, small)) == {
         "n1": (f"its free slots are kept for t{big}, which needs 2 slots",)
     }
-    assert reasons(explained(world, big)) == {"n1": ("1 of its 2 slots is free, 2 are needed",)}
+    assert reasons(explain_task(world, big)) == {"n1": ("1 of its 2 slots is free, 2 are needed",)}
     urgent = world.submit(priority=9)
-    assert explained(world, urgent).nodes[0].available
+    assert explain_task(world, urgent).nodes[0].available
 
 
 def test_a_reserved_task_lists_the_tasks_before_it() -> None:
@@ -171,7 +166,7 @@ def test_a_reserved_task_lists_the_tasks_before_it() -> None:
     world.occupy(first)
     world.reserve(second)
     world.reserve(third)
-    assert explained(world, third).waits == ("its turn on slot 0 of n1, after t1, t2",)
+    assert explain_task(world, third).waits == ("its turn on slot 0 of n1, after t1, t2",)
 
 
 def test_an_explanation_changes_nothing() -> None:
@@ -179,5 +174,5 @@ def test_an_explanation_changes_nothing() -> None:
     tasks = [world.submit(slots=2), world.submit(), world.submit(slots=3)]
     before = world.state.freeze()
     for task_id in tasks:
-        explained(world, task_id)
+        explain_task(world, task_id)
     assert world.state.freeze() == before

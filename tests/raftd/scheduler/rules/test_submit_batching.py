@@ -11,26 +11,21 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.rules.submission import accepts_all
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, unmerge
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
-from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskSpec, TaskState
+from raftd.scheduler.state.model import ArraySpec, BlobRef, Dependency, Needs, Settings, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
 from tests.raftd.scheduler import invariants
+from tests.raftd.scheduler.rules.submissions import NOOP, numbered_submissions
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 
-NOOP = TaskSpec("noop", name="the common part")
-
-
-def numbered(count: int, spec: TaskSpec = NOOP) -> list[Submit]:
-    return [submission(f"n{number}", replace(spec, args=(str(number),))) for number in range(count)]
-
 
 def test_the_common_part_is_in_the_log_once() -> None:
-    (command,) = merge_submits(numbered(100))
+    (command,) = merge_submits(numbered_submissions(100))
     assert encode_batch(Batch(Header(1, 1), (command,))).count(b"the common part") == 1
 
 
 def test_only_similar_neighbours_are_merged() -> None:
-    a, b, c, d = numbered(4)
+    a, b, c, d = numbered_submissions(4)
     other = submission("other", replace(NOOP, owner="ben"))
     arrays = [submission(name, NOOP, ArraySpec(0, 1)) for name in "xy"]
     merged = merge_submits([a, b, other, c, Cancel(1), d, *arrays])
@@ -40,13 +35,13 @@ def test_only_similar_neighbours_are_merged() -> None:
 
 
 def test_submissions_with_other_dependencies_are_not_merged() -> None:
-    a, b, c = numbered(3)
+    a, b, c = numbered_submissions(3)
     wanted = [a, replace(b, after=(Dependency(1),)), replace(c, after=(Dependency(2),))]
     assert merge_submits(wanted) == wanted
 
 
 def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
-    world, wanted = SchedulerWorld(["n1"], settings=Settings(max_queue=3)), numbered(5)
+    world, wanted = SchedulerWorld(["n1"], settings=Settings(max_queue=3)), numbered_submissions(5)
     world.accept(wanted[4])
     replies = split_replies(world.apply(*merge_submits(wanted)).replies)
     assert replies[:2] == [Accepted(2, 1), Accepted(3, 1)]
@@ -57,13 +52,13 @@ def test_a_full_queue_refuses_exactly_the_submissions_that_do_not_fit() -> None:
 def test_an_empty_queue_accepts_any_inputs_only_of_the_first_submission() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000))
     replies = split_replies(
-        world.apply(*merge_submits(numbered(2, replace(NOOP, payload=bytes(2_000))))).replies
+        world.apply(*merge_submits(numbered_submissions(2, replace(NOOP, payload=bytes(2_000))))).replies
     )
     assert [type(reply) for reply in replies] == [Accepted, Rejection]
 
 
 def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() -> None:
-    world, wanted = SchedulerWorld(["n1"], slots=4), numbered(3)
+    world, wanted = SchedulerWorld(["n1"], slots=4), numbered_submissions(3)
     world.accept(wanted[1])
     world.do(Cancel(1))
     batch = merge_submits(wanted)

@@ -10,7 +10,7 @@ from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
 from raftd.scheduler.state.commands import ForgetNode, NodeLost, RecordBlob, RegisterNode
 from raftd.scheduler.state.indexes import classify
 from raftd.scheduler.state.model import BlobRef, Eligibility, NodeRole, TaskSpec, TaskState
-from tests.raftd.scheduler.planning.test_prefetch import Leader
+from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, registration, submission
 
 MINUTE_MS = 60_000

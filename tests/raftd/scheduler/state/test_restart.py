@@ -15,7 +15,7 @@ from raftd.scheduler.state.model import ArraySpec, Parameter, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import SchedulerWorld, submission
-from tests.support import calls_of
+from tests.support.profiling import count_calls
 
 
 @pytest.fixture(autouse=True)
@@ -66,6 +66,6 @@ def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapsho
             array = submission(f"r{number}", TaskSpec("noop"), ArraySpec(1, count // 4))
             world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), (array,)))
 
-    assert calls_of(apply_arrays) < 15 * count
+    assert count_calls(apply_arrays) < 15 * count
     snapshot = snapshot_of(world.state)
-    assert calls_of(lambda: decode_snapshot(snapshot)) < 22 * count
+    assert count_calls(lambda: decode_snapshot(snapshot)) < 22 * count

@@ -14,14 +14,9 @@ from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.security.certificates import create_key, derive_store_id, public_key
 from raftd.security.tls import store_name
 from raftd.transport.peer_client import wrap_rpc_error
+from tests.raftd.services.admin.invitations import invite
 from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.servers import channel_to
-
-
-async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
-    request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
-    answer: pb.InviteResponse = await served.admin.Invite(request)
-    return answer.token
 
 
 async def code_of(served: ServedMember, token: str) -> str:

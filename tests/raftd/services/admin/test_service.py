@@ -32,9 +32,9 @@ from raftd.transport.channels import USER_KEY
 from raftd.transport.peer_client import RpcFailed
 from tests.raftd.scheduler.world import registration
 from tests.raftd.services.members import STARTED_AT_MS, ServedMember, served_cluster
-from tests.raftd.services.scheduler.test_service import a_task, ready, submit
+from tests.raftd.services.scheduler.requests import make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 async def add_lost_worker(leader: ServedMember) -> None:
@@ -205,7 +205,7 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
         leader, executor = await ready(served)
         member, stub = leader.member, leader.admin
         await add_lost_worker(leader)
-        await submit(leader, a_task("a"))
+        await submit(leader, make_task("a"))
         await eventually(lambda: executor.started, 10, "the task to run")
         changes: list[NodeChanged] = []
         member.applier.on_effects(

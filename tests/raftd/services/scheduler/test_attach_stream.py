@@ -17,8 +17,8 @@ from raftd.transport.peer_client import PeerClient
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.members import ServedMember, served_cluster
-from tests.support import eventually
 from tests.support.certificates import worker_node
+from tests.support.waiting import eventually
 
 HELLO = Hello(
     store_id=9, name="w9", incarnation=1, role="worker", slots=1, labels={}, kinds=("noop",),

@@ -15,10 +15,10 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_
 from raftd.services.worker import WorkerService
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.test_service import a_task, submit
+from tests.raftd.services.scheduler.requests import make_task, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
 from tests.support.certificates import worker_node
+from tests.support.waiting import eventually
 
 
 async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_p
         executor.hello = replace(executor.hello, address=other.address)
         executor.attach(leader.member)
         await eventually(lambda: executor.renewals, 10, "a renewal")
-        (reply,) = await submit(leader, a_task("a"))
+        (reply,) = await submit(leader, make_task("a"))
         task_id = reply.accepted.task_id
         await eventually(lambda: executor.started, 10, "the task to run")
         for asked in (leader, other):
@@ -41,7 +41,7 @@ async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_p
             )
         assert leader.attempts.calls == []
         assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0), (1, 1)]
-        (reply,) = await submit(leader, a_task("b"))  # the only slot is occupied
+        (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
         for unknown, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
             call = leader.stub.Signal(pb.SignalRequest(task_id=unknown, signal="INT"), timeout=30)
             assert (await failure_of(call))[1]["raftd-error"] == code

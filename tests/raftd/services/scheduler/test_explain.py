@@ -8,16 +8,16 @@ import grpc
 
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.test_service import STALE, a_task, ready, submit
+from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 
 async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         follower = await served.follower()
-        (reply,) = await submit(leader, a_task("first", require={"gpu": "a100"}))
+        (reply,) = await submit(leader, make_task("first", require={"gpu": "a100"}))
         asked = pb.ExplainRequest(task_id=reply.accepted.task_id)
         for one in (leader, follower):
             told = await one.stub.Explain(asked, timeout=30)
@@ -49,7 +49,7 @@ async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_p
 async def test_a_task_of_several_slots_is_in_the_table_once_for_each_of_them(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, _ = await ready(served, slots=3)
-        await submit(leader, a_task("first", slots=2))
+        await submit(leader, make_task("first", slots=2))
         await eventually(lambda: leader.member.state.nodes["n1"].occupants, 10, "the placement")
         status = await leader.stub.Status(pb.StatusRequest(), timeout=30)
         assert [(row.slot, row.task_id) for row in status.executing] == [(0, "t1"), (1, "t1")]

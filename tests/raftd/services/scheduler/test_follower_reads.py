@@ -10,9 +10,9 @@ import pytest
 
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.test_service import STALE, a_task, an_array, ready, submit
+from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
 
@@ -24,11 +24,11 @@ async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> N
         follower = await served.follower()
         me = follower.member.name
         for number in range(40):
-            (reply,) = await submit(leader, a_task(f"r{number}"))
+            (reply,) = await submit(leader, make_task(f"r{number}"))
             # Read at once, when the follower has most likely not applied the task yet.
             got = await follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
             assert (got.read.answered_by, got.read.stale) == (me, False)
-        (reply,) = await submit(leader, an_array("a", 3))
+        (reply,) = await submit(leader, make_array("a", 3))
         job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
         page = await follower.stub.List(pb.ListRequest(job_id=reply.accepted.job_id), timeout=30)
         assert (job.read.answered_by, page.read.answered_by, len(page.tasks)) == (me, me, 3)
@@ -45,7 +45,7 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
         follower = await served.follower()
         wire = served.cluster.wire
         wire.cut.add((leader.member.store_id, follower.member.store_id))
-        (reply,) = await submit(leader, a_task("a"))
+        (reply,) = await submit(leader, make_task("a"))
         read = asyncio.ensure_future(
             follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
         )
@@ -68,7 +68,7 @@ async def test_a_follower_without_a_leader_answers_only_stale_reads(
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        (reply,) = await submit(leader, a_task("a"))
+        (reply,) = await submit(leader, make_task("a"))
         asked = reply.accepted.task_id
         follower = await served.follower()
         await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
@@ -89,7 +89,7 @@ async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         old, executor = await ready(served)
         await executor.detach()
-        (reply,) = await submit(old, a_task("a"))
+        (reply,) = await submit(old, make_task("a"))
         follower = await served.follower()
         served.cluster.wire.isolate(old.member.store_id)
         new = await served.cluster.leader(but=old.member.store_id)

@@ -27,7 +27,8 @@ from raftd.services.scheduler.logs import LogsHandler
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftd.scheduler.world import SchedulerWorld
-from tests.support import eventually, no_free_descriptor
+from tests.support.host_faults import exhausted_descriptors
+from tests.support.waiting import eventually
 
 
 class Net:
@@ -263,7 +264,7 @@ async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -
     net = Net(tmp_path, "n1", "n2", "n3")
     task_id = net.run("n2", b"why\n")
     async with copying(net.nodes["n2"]):
-        with no_free_descriptor():
+        with exhausted_descriptors():
             await net.nodes["n2"].copier.flush()
         assert not net.calls.total()
         await eventually(lambda: net.nodes["n3"].has_copy(task_id), 20, "n3 has a copy")

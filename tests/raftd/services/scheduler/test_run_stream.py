@@ -29,10 +29,10 @@ from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.test_service import a_task, an_array, ready, submit
+from tests.raftd.services.scheduler.requests import make_array, make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
 from tests.support.certificates import TOKEN, signer_of
+from tests.support.waiting import eventually
 
 CERTIFICATES = signer_of(CLUSTER_ID).certificate.decode()
 
@@ -81,9 +81,9 @@ async def test_results_come_on_the_stream_that_submitted_the_tasks(tmp_path: Pat
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served, slots=3)
         client, other = Client(leader), Client(leader)
-        await client.submit(a_task("a"), a_task("b"))
+        await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
-        await other.submit(a_task("c"))
+        await other.submit(make_task("c"))
         await eventually(lambda: len(executor.started) == 3, 10, "three assignments")
         end_all(executor)
         await eventually(lambda: len(client.ended()) == 2 and other.ended(), 10, "the results")
@@ -104,7 +104,7 @@ async def test_the_stream_contains_results_that_are_not_in_the_log(tmp_path: Pat
         leader, executor = await ready(served, slots=3)
         client = Client(leader)
         results = {name: name.encode() * 50_000 for name in "abc"}
-        await client.submit(*map(a_task, results))
+        await client.submit(*map(make_task, results))
         await eventually(lambda: len(executor.started) == 3, 10, "the assignments")
         for (token, assignment), result in zip(executor.started.items(), results.values(), strict=True):
             assert token == assignment.token
@@ -133,7 +133,7 @@ async def test_a_task_that_ends_at_once_makes_one_response(
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        await client.submit(a_task("a"))
+        await client.submit(make_task("a"))
         await eventually(lambda: executor.started, 10, "the assignment")
         end_all(executor)
         await eventually(client.ended, 10, "the result")
@@ -146,7 +146,7 @@ async def test_tasks_that_take_longer_are_reported_as_accepted_and_running(tmp_p
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        await client.submit(a_task("a"), a_task("b"))
+        await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(client.replies()) == 2, 10, "the acceptances")
         assert [reply.accepted.task_id for reply in client.replies()] == ["t1", "t2"]
         assert [one for response in client.responses for one in response.running] == ["a"]
@@ -158,7 +158,7 @@ async def test_a_refused_task_does_not_affect_the_others(tmp_path: Path) -> None
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        await client.submit(a_task("a"), a_task("b", "bad"), a_task("c"))
+        await client.submit(make_task("a"), make_task("b", "bad"), make_task("c"))
         await eventually(lambda: len(client.replies()) == 3, 10, "the replies")
         refused = {reply.request_id: reply.refusal.code for reply in client.replies()}
         assert refused == {"a": "", "b": "invalid_arguments", "c": ""}
@@ -169,8 +169,8 @@ async def test_a_refused_task_does_not_affect_the_others(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "request_",
     [
-        pb.RunRequest(submit=pb.SubmitRequest(submissions=[a_task()])),
-        pb.RunRequest(submit=pb.SubmitRequest(submissions=[an_array("a", 3)])),
+        pb.RunRequest(submit=pb.SubmitRequest(submissions=[make_task()])),
+        pb.RunRequest(submit=pb.SubmitRequest(submissions=[make_array("a", 3)])),
         pb.RunRequest(wait_for=["j1"]),
         pb.RunRequest(wait_for=["t1"]),
     ],
@@ -181,7 +181,7 @@ async def test_a_request_that_run_cannot_serve_ends_the_stream(
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        await submit(leader, an_array("job", 2))
+        await submit(leader, make_array("job", 2))
         client = Client(leader)
         await client.send(request_)
         assert (await client.failure())["raftd-error"] == "invalid_request"
@@ -193,7 +193,7 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served, slots=2)
         client = Client(leader)
-        await client.submit(a_task("a"), a_task("b"), a_task("c"), a_task("d"))
+        await client.submit(make_task("a"), make_task("b"), make_task("c"), make_task("d"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
         client.call.cancel()
         end_all(executor)
@@ -201,7 +201,7 @@ async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
         follower = await served.follower()
         again = Client(follower)
         await again.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
-        await again.submit(a_task("b"), a_task("d"))
+        await again.submit(make_task("b"), make_task("d"))
         await eventually(lambda: sorted(again.ended()) == ["t1", "t2"], 10, "the results that were missed")
         end_all(executor)
         await eventually(lambda: len(again.ended()) == 4, 10, "all results")
@@ -214,7 +214,7 @@ async def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        await client.submit(a_task("a"), a_task("b"))
+        await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: leader.member.awaited._waiters, 10, "it waits")
         client.call.cancel()
         await eventually(lambda: not leader.member.awaited._waiters, 10, "it waits no more")
@@ -246,7 +246,7 @@ async def test_a_snapshot_ends_the_streams(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        await client.submit(a_task("a"))
+        await client.submit(make_task("a"))
         await eventually(client.replies, 10, "it is accepted")
         leader.member.awaited.reset()
         assert (await client.failure())["raftd-error"] == "unavailable"
@@ -261,7 +261,7 @@ async def test_all_requests_are_handled_although_they_must_wait(
         leader, executor = await ready(served)
         client = Client(leader)
         for number in range(24):
-            await client.submit(a_task(f"r{number}"))
+            await client.submit(make_task(f"r{number}"))
         await eventually(lambda: len(client.replies()) == 24, 20, "all replies")
         end_all(executor)
         await eventually(client.ended, 10, "a result")
@@ -292,7 +292,7 @@ async def is_held_back(stream: Stream[pb.RunRequest, pb.RunResponse], request: p
 async def test_a_client_that_reads_no_responses_is_held_back(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        refused = a_task("x" * 500_000, "bad")  # the reply repeats the long request id
+        refused = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
         request = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[refused]))
         assert await is_held_back(Stream(leader.stub.Run()), request)
         await executor.detach()
@@ -315,7 +315,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         client = Client(leader)
-        submissions = [a_task("a"), an_array("b", 3), a_task("c", "bad")]
+        submissions = [make_task("a"), make_array("b", 3), make_task("c", "bad")]
         await client.send(pb.RunRequest(number=7, submit=pb.SubmitRequest(submissions=submissions)))
         await eventually(lambda: client.responses, 10, "the answer")
         [answer] = client.responses[0].answers
@@ -324,7 +324,7 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         assert answer.replies[1].accepted.task_count == 3
         assert answer.replies[2].refusal.code == "invalid_arguments"
         end_all(executor)
-        await client.submit(a_task("d"))
+        await client.submit(make_task("d"))
         await eventually(client.replies, 10, "a later reply")
         assert not client.ended()
         client.call.cancel()
@@ -337,7 +337,7 @@ async def test_an_overloaded_leader_refuses_further_requests(
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     async with served_cluster(tmp_path, 1) as served:
         client = Client(await served.leader())
-        await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[a_task("a")])))
+        await client.send(pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[make_task("a")])))
         await eventually(client.answers, 20, "the answer")
         refusal = client.answers()[0].replies[0].refusal
         assert (refusal.code, refusal.retryable) == ("overloaded", True)
@@ -385,17 +385,17 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
                 refusals[answer.number] = answer.replies[0].refusal.code
             return refusals
 
-        assert set((await send(*(a_task(f"a{number}") for number in range(10)))).values()) == {""}
+        assert set((await send(*(make_task(f"a{number}") for number in range(10)))).values()) == {""}
         assert sum(counts) == 10
         assert len(counts) < 10
         # Together, these are more than `MAX_TASKS`.
-        assert set((await send(*(a_task(f"b{number}") for number in range(20)))).values()) == {""}
-        answers = await send(a_task("b"), an_array("c", 11), a_task("d"), a_task("e", "bad"))
+        assert set((await send(*(make_task(f"b{number}") for number in range(20)))).values()) == {""}
+        answers = await send(make_task("b"), make_array("c", 11), make_task("d"), make_task("e", "bad"))
         assert answers == {1: "", 2: "invalid_request", 3: "", 4: "invalid_arguments"}
 
-        without_id = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[a_task("")]))
+        without_id = pb.RunRequest(number=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
         await faulty.send(without_id)
-        assert await send(a_task("f")) == {1: ""}
+        assert await send(make_task("f")) == {1: ""}
         assert (await faulty.failure())["raftd-error"] == "invalid_request"
         for client in clients:
             client.call.cancel()
@@ -464,7 +464,7 @@ async def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
         endpoints = Endpoints(((leader.member.name, leader.address),), TOKEN, CERTIFICATES)
         async with AsyncClient(endpoints) as client:
-            calls = [call_core.Call(Future(client._calls), a_task(), NO_CALL) for _ in range(count)]
+            calls = [call_core.Call(Future(client._calls), make_task(), NO_CALL) for _ in range(count)]
             for call in calls:
                 client._calls.start(call)
 

@@ -23,35 +23,13 @@ from raftd.services.scheduler import service, submissions, validation
 from raftd.services.scheduler import watch as watchers
 from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.test_raft_node import a_submit
-from tests.raftd.services.members import ServedCluster, ServedMember, served_cluster
+from tests.raftd.node.proposals import make_submit
+from tests.raftd.services.members import served_cluster
+from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
 from tests.raftd.services.servers import failure_of
-from tests.support import eventually
+from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
-STALE = pb.ReadOptions(stale=True)
-
-
-async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember, FakeExecutor]:
-    """Wait until the leader knows the task kinds of an executor."""
-    leader = await served.leader()
-    executor = FakeExecutor(leader.member.name, leader.member.store_id, slots=slots)
-    executor.keeps_beating = True  # on a busy machine, a test can take longer than the lease
-    executor.attach(leader.member)
-    await eventually(lambda: executor.renewals, 10, "a renewal")
-    return leader, executor
-
-
-async def submit(to: ServedMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
-    return list((await to.stub.Submit(pb.SubmitRequest(submissions=submissions), timeout=30)).replies)
-
-
-def a_task(request_id: str = "", *args: str, **changes: object) -> pb.Submission:
-    return pb.Submission(kind="noop", request_id=request_id, args=args, **changes)  # type: ignore[arg-type]  # by name
-
-
-def an_array(request_id: str, count: int, *args: str) -> pb.Submission:
-    return a_task(request_id, *args, array=pb.Array(first_index=0, last_index=count - 1))
 
 
 # --- status -------------------------------------------------------------------------------------------------------
@@ -84,20 +62,20 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
         follower = await served.follower()
         replies = await submit(
             follower,
-            a_task("a"),
+            make_task("a"),
             pb.Submission(),
-            a_task("b", "bad"),
+            make_task("b", "bad"),
             pb.Submission(kind="unheard-of", request_id="c"),
-            a_task("a"),
-            an_array("d", 3, "{}"),
-            a_task("e", priority=-(1 << 31)),
-            a_task("f", run_timeout_ms=(1 << 64) - 1),
-            a_task("g", retries=(1 << 32) - 1),
-            a_task("h", array=pb.Array(first_index=5, last_index=4)),
-            a_task("i", array=pb.Array(first_index=0, last_index=(1 << 64) - 1)),
-            a_task("j" * 129),
-            a_task(name="n" * 70_000),
-            a_task(payload=b"p" * 300_000),
+            make_task("a"),
+            make_array("d", 3, "{}"),
+            make_task("e", priority=-(1 << 31)),
+            make_task("f", run_timeout_ms=(1 << 64) - 1),
+            make_task("g", retries=(1 << 32) - 1),
+            make_task("h", array=pb.Array(first_index=5, last_index=4)),
+            make_task("i", array=pb.Array(first_index=0, last_index=(1 << 64) - 1)),
+            make_task("j" * 129),
+            make_task(name="n" * 70_000),
+            make_task(payload=b"p" * 300_000),
         )
         answers = [reply.refusal.code or "accepted" for reply in replies]
         assert answers == [
@@ -115,10 +93,10 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
     "request_",
     [
         pb.SubmitRequest(),
-        pb.SubmitRequest(submissions=[a_task()] * (validation.MAX_SUBMISSIONS + 1)),
+        pb.SubmitRequest(submissions=[make_task()] * (validation.MAX_SUBMISSIONS + 1)),
         # Known request ids are answered with all their tasks: ten answers with 10 000 tasks each would need too much
         # memory.
-        pb.SubmitRequest(submissions=[an_array("same", 10_000)] * 10),
+        pb.SubmitRequest(submissions=[make_array("same", 10_000)] * 10),
     ],
     ids=["nothing", "submissions", "tasks"],
 )
@@ -132,7 +110,7 @@ async def test_the_size_of_a_batch_is_limited(tmp_path: Path, request_: pb.Submi
 async def test_the_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        replies = await submit(leader, *(an_array(f"r{n}", 10_000, "{}") for n in range(2)))
+        replies = await submit(leader, *(make_array(f"r{n}", 10_000, "{}") for n in range(2)))
         assert [reply.accepted.task_count for reply in replies] == [10_000, 10_000]
         await executor.detach()
 
@@ -140,7 +118,7 @@ async def test_the_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
 async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        [reply] = await submit(leader, an_array("large", 10_005))
+        [reply] = await submit(leader, make_array("large", 10_005))
         assert reply.accepted.task_count == 10_005
         code, trailing = await failure_of(leader.stub.Get(pb.GetRequest(task_id="t10005"), timeout=30))
         assert (code, trailing["raftd-try"]) == (Code.NOT_FOUND, "raftctl job info j1")
@@ -153,7 +131,7 @@ async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> 
 async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        await submit(leader, a_task("a"))
+        await submit(leader, make_task("a"))
         code, trailing = await failure_of(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
         assert leader.member.state.tasks[1].reason == ""
@@ -163,12 +141,12 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
 @pytest.mark.parametrize(
     ("submission", "code"),
     [
-        (a_task(payload=b"p" * 300_000), "payload_too_large"),
-        (a_task(name="n" * 70_000), "payload_too_large"),
+        (make_task(payload=b"p" * 300_000), "payload_too_large"),
+        (make_task(name="n" * 70_000), "payload_too_large"),
         (pb.Submission(kind="unheard-of"), "unknown_kind"),
-        (a_task(after=[pb.Dependency(id="t9")]), "task_not_found"),
-        (an_array("", 3), "queue_full"),
-        (a_task("known", "other arguments"), "request_id_conflict"),
+        (make_task(after=[pb.Dependency(id="t9")]), "task_not_found"),
+        (make_array("", 3), "queue_full"),
+        (make_task("known", "other arguments"), "request_id_conflict"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -177,11 +155,11 @@ async def test_a_refused_submission_is_not_written_to_the_log(
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        await submit(leader, a_task("known", delay_ms=3_600_000))
+        await submit(leader, make_task("known", delay_ms=3_600_000))
         await leader.member.node.propose([SetSettings((("max_queue", 3),))], timeout=10)
         last_index = leader.member.node.status().last_index
         (reply,) = await submit(leader, submission)
-        graph = pb.Graph(tasks=[pb.GraphTask(submission=a_task())] * 3)
+        graph = pb.Graph(tasks=[pb.GraphTask(submission=make_task())] * 3)
         refused_graph = await leader.stub.SubmitGraph(pb.SubmitGraphRequest(graph=graph), timeout=30)
         refused_retry = await leader.stub.Retry(pb.RetryRequest(items=[pb.RetryItem(task_id="t1")]))
         assert reply.refusal.code == code
@@ -198,7 +176,7 @@ async def test_a_repeated_submission_is_not_refused_while_the_first_copy_is_on_i
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         node, storage = leader.member.node, leader.member.storage
-        await submit(leader, a_task("first", delay_ms=3_600_000))
+        await submit(leader, make_task("first", delay_ms=3_600_000))
         await node.propose([SetSettings((("max_queue", 1),))], timeout=10)
         writes: list[partial[None]] = []
         write, catch_up = storage.submit, node.catch_up
@@ -214,10 +192,10 @@ async def test_a_repeated_submission_is_not_refused_while_the_first_copy_is_on_i
         monkeypatch.setattr(storage, "submit", delay)
         monkeypatch.setattr(node, "catch_up", note_check)
         last_index = node.status().last_index
-        log: list[Command] = [SetSettings((("max_queue", 9),)), a_submit("again")]
+        log: list[Command] = [SetSettings((("max_queue", 9),)), make_submit("again")]
         proposed = asyncio.create_task(node.propose(log, timeout=30))
         await eventually(lambda: node.status().last_index > last_index, 10, "the first copy")
-        repeated = asyncio.create_task(submit(leader, a_task("again")))
+        repeated = asyncio.create_task(submit(leader, make_task("again")))
         await asyncio.wait_for(checked.wait(), 10)
         monkeypatch.setattr(storage, "submit", write)
         for one in writes:
@@ -237,7 +215,7 @@ async def test_a_call_that_has_ended_makes_room_for_the_next(
         for number in range(1, 4):
             code, _ = await failure_of(leader.stub.Submit(pb.SubmitRequest()))
             assert code is Code.INVALID_ARGUMENT
-            (reply,) = await submit(leader, a_task())
+            (reply,) = await submit(leader, make_task())
             assert reply.accepted.task_id == f"t{number}"
         await executor.detach()
 
@@ -246,7 +224,7 @@ async def test_cancel_answers_each_id(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, a_task("a"), an_array("b", 3))
+        await submit(leader, make_task("a"), make_array("b", 3))
         follower = await served.follower()
         answer = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
         assert [reply.refusal.code for reply in answer.replies] == ["", "", "task_not_found", ""]
@@ -258,7 +236,7 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, a_task("a"), a_task("b"), an_array("c", 2), an_array("d", 2))
+        await submit(leader, make_task("a"), make_task("b"), make_array("c", 2), make_array("d", 2))
         ids = ["j1", "t1", "j2", "t2"]
         answer = await leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30)
         assert [(reply.id, reply.count) for reply in answer.replies] == [
@@ -276,10 +254,10 @@ async def test_no_task_starts_between_the_entries_of_a_cancellation(
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        released = a_task(
+        released = make_task(
             "b", array=pb.Array(), after=[pb.Dependency(id="t1", condition=pb.DEPENDENCY_CONDITION_ANY)]
         )
-        await submit(leader, a_task("a", delay_ms=3_600_000))
+        await submit(leader, make_task("a", delay_ms=3_600_000))
         await submit(leader, released)
         propose = leader.member.node.propose
 
@@ -292,7 +270,7 @@ async def test_no_task_starts_between_the_entries_of_a_cancellation(
         monkeypatch.setattr(leader.member.node, "propose", propose_slowly)
         await leader.stub.Cancel(pb.CancelRequest(ids=["t1", "j1"]), timeout=30)
         assert not leader.member.state.tasks[2].attempts
-        await submit(leader, a_task("c"))
+        await submit(leader, make_task("c"))
         await eventually(lambda: leader.member.state.tasks[3].attempts, 10, "tasks start again")
         await executor.detach()
 
@@ -303,7 +281,7 @@ async def test_a_change_that_is_made_in_part_is_not_repeated(
     """The leader loses its leadership after the first of two entries."""
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        await submit(leader, a_task(delay_ms=3_600_000), an_array("", 2))
+        await submit(leader, make_task(delay_ms=3_600_000), make_array("", 2))
         propose = leader.member.node.propose
         proposed: list[Sequence[Command]] = []
 
@@ -325,7 +303,7 @@ async def test_a_follower_changes_priorities_and_answers_each_id(tmp_path: Path)
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, a_task("a"), a_task("b"), an_array("c", 3))
+        await submit(leader, make_task("a"), make_task("b"), make_array("c", 3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2"]), timeout=30)
         request = pb.SetPriorityRequest(ids=["j1", "t2", "t1", "t99"], priority=-3)
         answer = await (await served.follower()).stub.SetPriority(request, timeout=30)
@@ -343,7 +321,7 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, an_array("a", 10))
+        await submit(leader, make_array("a", 10))
         follower = await served.follower()
         seen: list[str] = []
         token = ""
@@ -354,7 +332,7 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
             if not token:
                 break
             if len(seen) == 3:
-                await submit(leader, an_array("b", 5))
+                await submit(leader, make_array("b", 5))
                 await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t5"]), timeout=30)
         assert seen == [f"t{number}" for number in range(1, 16)], "each task occurs once"
 
@@ -382,7 +360,7 @@ async def test_a_page_is_never_larger_than_the_maximum(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, an_array("a", service.MAX_PAGE + 5))
+        await submit(leader, make_array("a", service.MAX_PAGE + 5))
         page = await leader.stub.List(pb.ListRequest(page_size=(1 << 32) - 1), timeout=30)
         assert len(page.tasks) == service.MAX_PAGE
         assert page.next_page_token == f"t{service.MAX_PAGE}"
@@ -395,7 +373,7 @@ async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> No
         leader, executor = await ready(served, slots=2)
         large = "x" * 60_000
         for number in range(102):
-            await submit(leader, a_task(f"r{number}", large))
+            await submit(leader, make_task(f"r{number}", large))
         await eventually(lambda: len(executor.started) == 2, 10, "the assignments")
         answer = await leader.stub.Status(pb.StatusRequest(recent_count=(1 << 32) - 1), timeout=30)
         assert answer.pending == 100
@@ -482,10 +460,10 @@ async def test_a_watch_can_continue_on_any_node(tmp_path: Path) -> None:
         await executor.detach()
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
-        await submit(leader, a_task("a"))
+        await submit(leader, make_task("a"))
         last = (await changes_of(call, 1))[-1]
         call.cancel()
-        await submit(leader, a_task("b"), a_task("c"))
+        await submit(leader, make_task("b"), make_task("c"))
         again = (await served.follower()).stub.Watch(pb.WatchRequest(from_index=last.next_index))
         responses = await changes_of(again, 2)
         seen = [c.task.task_id for r in responses for c in r.changes if c.HasField("task")]
@@ -498,7 +476,7 @@ async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) 
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, *(a_task(f"awaited-{number}") for number in range(30)), an_array("j", 2))
+        await submit(leader, *(make_task(f"awaited-{number}") for number in range(30)), make_array("j", 2))
         watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{one}"])) for one in range(1, 31)]
         watches.append(leader.stub.Watch(pb.WatchRequest(job_id="j1")))
         for watch in watches:
@@ -514,7 +492,7 @@ async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) 
 
         history.page = page  # type: ignore[method-assign]  # to count the calls
         for number in range(20):
-            await submit(leader, a_task(f"other-{number}"))
+            await submit(leader, make_task(f"other-{number}"))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
         (response,) = await changes_of(watches[6], 1)
         assert response.changes[0].task.task_id == "t7"
@@ -530,11 +508,11 @@ async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: 
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, a_task("other"))
+        await submit(leader, make_task("other"))
         request = pb.WatchRequest(task_ids=["t2"], from_index=1)
         watch = leader.stub.Watch(request, timeout=10)
         await watch.read()
-        await submit(leader, a_task("awaited"))
+        await submit(leader, make_task("awaited"))
         (response,) = await changes_of(watch, 1)
         assert response.changes[0].task.task_id == "t2"
         watch.cancel()
@@ -554,7 +532,7 @@ async def test_a_change_is_encoded_once_for_all_who_watch(
         leader, executor = await ready(served)
         await executor.detach()
         for number in range(5):
-            await submit(leader, a_task(f"r{number}"))
+            await submit(leader, make_task(f"r{number}"))
         request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
         watches = [leader.stub.Watch(request) for _ in range(10)]
         for watch in watches:
@@ -577,7 +555,7 @@ async def test_an_entry_with_many_large_changes_is_sent_in_several_messages(tmp_
         await executor.detach()
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
-        await submit(leader, an_array("a", 400, "x" * 60_000))
+        await submit(leader, make_array("a", 400, "x" * 60_000))
         responses = await changes_of(call, 400)
         index = responses[0].changes[0].index
         assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
@@ -597,7 +575,7 @@ async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> Non
         await executor.detach()
         leader.member.history._max_changes = 3
         for number in range(6):
-            await submit(leader, a_task(f"r{number}"))
+            await submit(leader, make_task(f"r{number}"))
         call = leader.stub.Watch(pb.WatchRequest(from_index=1))
         responses = await changes_of(call, 3)
         gaps = [
@@ -614,7 +592,7 @@ async def test_a_watch_of_a_job_can_leave_out_its_tasks(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        await submit(leader, an_array("a", 3))
+        await submit(leader, make_array("a", 3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t1"]), timeout=30)
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t3"]), timeout=30)
         last = leader.member.state.applied_index
@@ -645,7 +623,7 @@ async def test_watchers_that_do_not_read_use_no_memory_and_delay_no_calls(tmp_pa
         reads = leader.stub.Watch(pb.WatchRequest())
         await reads.read()
         for number in range(40):
-            await submit(leader, an_array(f"r{number}", 5, "x" * 50_000))
+            await submit(leader, make_array(f"r{number}", 5, "x" * 50_000))
         await changes_of(reads, 200)
         for call in (*deaf, reads):
             call.cancel()

@@ -19,7 +19,7 @@ from raftd.scheduler.state.model import INLINE_PAYLOAD_BYTES, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.services.scheduler.submissions import SubmissionHandler
 from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.test_service import ready, submit
+from tests.raftd.services.scheduler.requests import ready, submit
 
 
 def later(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:

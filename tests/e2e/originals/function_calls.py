@@ -1,0 +1,26 @@
+"""Compares a local function call with the same call on a cluster."""
+
+from tests.e2e.originals.compare import PYTHON, Original
+
+_COMMON = """
+import dataclasses, enum, importlib, os, pathlib, sys
+sys.dont_write_bytecode = True  # Python would miss a second edit within a second
+def write(name, text):
+    pathlib.Path(name + ".py").write_text(text)
+    importlib.invalidate_caches()
+"""
+CALLER = Original(
+    PYTHON,
+    there=_COMMON + "def call(function, *args): return function(*args)",
+    here=_COMMON
+    + "import raftctl; executor = raftctl.RaftExecutor()\n"
+    + "def call(function, *args): return executor.submit(function, *args).result()",
+)
+
+UMLAUTS = r"""
+os.mkdir("\xf6"); os.chdir("\xf6")
+os.environ["WORD"] = "\xfc"
+file = pathlib.Path("\xe4")
+file.write_text("\xdf")
+print(ascii(call(lambda: (file.read_text(), os.listdir(), os.environ["WORD"], sys.getfilesystemencoding()))))
+"""

@@ -1,0 +1,27 @@
+"""Helpers that look for leaked secrets in network traffic and on disk."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+CAPTURE = f"""exec "{sys.executable}" -c '
+import socket
+card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+with open("capture", "wb", buffering=0) as file:
+    while True:
+        file.write(card.recv(65536))
+'"""
+"""Writes all that the network card of a host sends and receives to a file."""
+
+
+def files_that_contain(text: str, directory: Path) -> set[Path]:
+    """Search the directory of a cluster, whose nodes may delete files and directories meanwhile."""
+    found = set()
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with suppress(FileNotFoundError):
+            if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
+                found.add(path)
+    return found

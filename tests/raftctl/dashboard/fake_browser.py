@@ -1,0 +1,86 @@
+"""Sends HTTP requests to the dashboard application without a network."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from starlette.types import ASGIApp, Message
+
+from raftctl.dashboard.server import Dashboard
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+PORT = 8420
+HOST = f"127.0.0.1:{PORT}"
+TOKEN = "secret"
+OWN = {"host": HOST, "origin": f"http://{HOST}", "x-raftctl-token": TOKEN}
+"""The headers of a request from a page of this server."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The answer to a request."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+    @property
+    def value(self) -> Any:
+        """The body as JSON."""
+        return json.loads(self.body)
+
+
+class Browser:
+    """Sends requests to an application, as a server does."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def get(self, path: str, headers: dict[str, str] = OWN) -> Answer:
+        """Send a GET request."""
+        return await self._ask("GET", path, headers, b"")
+
+    async def post(self, path: str, value: Any = None, headers: dict[str, str] = OWN) -> Answer:
+        """Send a POST request with a value as JSON, or with these bytes."""
+        return await self._ask(
+            "POST", path, headers, value if isinstance(value, bytes) else json.dumps(value).encode()
+        )
+
+    async def _ask(self, method: str, path: str, headers: dict[str, str], body: bytes) -> Answer:
+        sent: list[Message] = []
+        unread = [body]
+
+        async def receive() -> Message:
+            while not unread:
+                await asyncio.Future()  # the browser stays connected
+            return {"type": "http.request", "body": unread.pop()}
+
+        async def send(message: Message) -> None:
+            sent.append(message)
+
+        path, _, query = path.partition("?")
+        scope = {
+            "type": "http", "method": method, "path": path, "query_string": query.encode(), "root_path": "",
+            "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
+        }  # fmt: skip
+        await self._app(scope, receive, send)
+        answered = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
+        return Answer(sent[0]["status"], answered, b"".join(one.get("body", b"") for one in sent[1:]))
+
+
+@asynccontextmanager
+async def browser_of(cluster: ThreadedCluster, url: str = "") -> AsyncIterator[tuple[Browser, list[str]]]:
+    """Yield a browser, and the list of the nodes that it has killed."""
+    killed: list[str] = []
+
+    async def kill(name: str) -> None:
+        killed.append(name)
+
+    async with make_client(cluster) as client:
+        yield Browser(Dashboard(client, "farm", {"kill": kill}).create_app(PORT, TOKEN, url)), killed

@@ -1,0 +1,18 @@
+"""Creates and configures SDK clients for a `ThreadedCluster`."""
+
+from __future__ import annotations
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.sync_client import Client
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+
+def make_client(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClient:
+    """Return a client of the cluster. Use it with ``async with``."""
+    return AsyncClient(cluster.endpoints, timeout_s=timeout_s)
+
+
+def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
+    """With such timeouts from the start, the first call of a client could fail on a busy machine."""
+    client._calls._sender.timeout_s = 0.1
+    client._calls._unreachable_timeout_s = unreachable_timeout_s

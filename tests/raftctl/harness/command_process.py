@@ -1,0 +1,104 @@
+"""Runs a command in a subprocess, so that a test can follow its output and send it signals."""
+
+from __future__ import annotations
+
+import os
+import queue
+import re
+import signal
+import subprocess
+import sys
+import termios
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+"""Control sequences that move the cursor or set styles."""
+
+
+class CommandProcess:
+    """A running command. A test can wait for its lines."""
+
+    def __init__(
+        self,
+        cluster: ThreadedCluster,
+        *words: str,
+        terminal: tuple[int, int] | None = None,
+        reads: int | None = None,
+        stdin: int = subprocess.DEVNULL,
+    ) -> None:
+        """Start the command with pipes, or with stdout on a terminal of this size (lines and columns).
+
+        Args:
+            reads: number of lines after which stdout is closed; None for all.
+        """
+        addresses = ",".join(node.address for node in cluster.nodes.values())
+        out, err = os.openpty() if terminal is not None else os.pipe(), os.pipe()
+        if terminal is not None:
+            termios.tcsetwinsize(out[1], terminal)
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "raftctl", "--address", addresses, *words],
+            stdin=stdin,
+            stdout=out[1],
+            stderr=err[1],
+            env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
+        )
+        self.out: list[str] = []
+        self.err: list[str] = []
+        self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._readers = [
+            threading.Thread(target=self._read, args=one)
+            for one in ((out[0], self.out, reads), (err[0], self.err, None))
+        ]
+        for descriptor in (out[1], err[1]):
+            os.close(descriptor)
+        for reader in self._readers:
+            reader.start()
+
+    def _read(self, descriptor: int, lines: list[str], limit: int | None) -> None:
+        # Reading fails when the program at the other end of a terminal has ended.
+        with open(descriptor) as stream, suppress(OSError):
+            for line in islice(stream, limit):
+                lines.append(CONTROL.sub("", line))
+                if lines is self.out:
+                    self._unread.put(lines[-1])
+
+    def line(self, containing: str) -> str:
+        """Return the next line of stdout that contains this text."""
+        end = time.monotonic() + 20
+        while containing not in (line := self._unread.get(timeout=max(end - time.monotonic(), 0))):
+            pass
+        return line
+
+    def interrupt(self) -> int:
+        """Press Ctrl-C, and return the exit code."""
+        self.process.send_signal(signal.SIGINT)
+        return self.end()
+
+    def end(self) -> int:
+        code = self.process.wait(20)
+        for reader in self._readers:
+            reader.join()
+        return code
+
+
+@contextmanager
+def spawn_command(
+    cluster: ThreadedCluster,
+    *words: str,
+    terminal: tuple[int, int] | None = None,
+    reads: int | None = None,
+    stdin: int = subprocess.DEVNULL,
+) -> Iterator[CommandProcess]:
+    running = CommandProcess(cluster, *words, terminal=terminal, reads=reads, stdin=stdin)
+    try:
+        yield running
+    finally:
+        if running.process.poll() is None:
+            running.process.kill()
+        running.end()

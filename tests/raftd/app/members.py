@@ -1,0 +1,54 @@
+"""Bootstraps and runs a complete member in the test process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from raftd.app.bootstrap import create_bootstrap_dir
+from raftd.app.member_server import MemberServer
+from raftd.base.config import NodeConfig
+from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.storage.directory import DataDirectory
+from tests.raftd.services.servers import CLUSTER, channel_to
+from tests.support.certificates import write_join_file
+from tests.support.ports import free_ports
+
+SEGMENT_BYTES = 256 * 1024
+
+
+class Failed(Exception):
+    """The node reported that it cannot continue."""
+
+
+def fatal(error: BaseException) -> None:
+    raise Failed(str(error)) from error
+
+
+def founded(path: Path, founders: int, **changes: Any) -> NodeConfig:
+    """Return the settings of n1 in a new cluster of this many nodes. The other nodes are never started."""
+    ports = free_ports(founders)
+    members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
+    create_bootstrap_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
+    file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
+    listen = f"127.0.0.1:{ports[0]}"
+    changes.setdefault("slots", 1)
+    return NodeConfig(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
+
+
+def opened(config: NodeConfig) -> DataDirectory:
+    return DataDirectory.open(str(config.data_dir), segment_bytes=config.segment_bytes)
+
+
+@asynccontextmanager
+async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
+    server = MemberServer(config, opened(config), fatal)
+    await server.start()
+    try:
+        async with channel_to(config.listen) as channel:
+            yield server, SchedulerStub(channel)
+    finally:
+        await asyncio.wait_for(server.stop(), 30)

@@ -1,0 +1,65 @@
+"""Fixtures that track task processes and fail a test that leaks one."""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from glob import glob
+from pathlib import Path
+
+import pytest
+
+from raftd.slot.syscalls import process_table, send_signal
+from tests.support.waiting import wait_until
+
+
+class Family:
+    """The processes that ``tree.py`` has started."""
+
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "pids"
+        self.pids: list[int] = []
+
+    def read(self) -> list[int]:
+        """Wait until ``tree.py`` has started all its processes, and return their ids."""
+        text = wait_until(
+            lambda: self.file.exists() and self.file.read_text(), 30, "the family's process ids"
+        )
+        self.pids = [int(line) for line in str(text).split()]
+        return self.pids
+
+    def alive(self) -> set[int]:
+        return set(self.pids) & process_table().keys()
+
+
+@pytest.fixture
+def family(tmp_path: Path) -> Iterator[Family]:
+    family = Family(tmp_path)
+    yield family
+    send_signal(family.pids, signal.SIGKILL)
+
+
+def processes_of(directory: Path) -> set[int]:
+    """Return the other processes whose command line contains this directory."""
+    found = set()
+    for path in glob("/proc/[0-9]*/cmdline"):
+        with suppress(FileNotFoundError, ProcessLookupError), open(path, "rb") as command:
+            if os.fsencode(directory) in command.read():
+                found.add(int(path.split("/")[2]))
+    return found - {os.getpid()}
+
+
+@pytest.fixture(autouse=True)
+def _no_process_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test that has a directory if it leaves a process whose command line contains this directory."""
+    directory: Path | None = (
+        request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
+    )
+    yield
+    if directory is None:
+        return
+    try:
+        wait_until(lambda: not processes_of(directory), 20, "every process of this test to end")
+    except AssertionError:
+        send_signal(processes_of(directory), signal.SIGKILL)
+        raise

@@ -1,0 +1,31 @@
+"""Helpers for measuring planner cost on large states."""
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from raftd.scheduler.state.commands import Batch, Command, Header
+from tests.raftd.scheduler.world import SchedulerWorld
+
+
+def calls_of(function: Callable[[], Any]) -> int:
+    """Return how many Python and C functions a call enters. This measures its cost without a clock."""
+    count = 0
+
+    def note(frame: FrameType, event: str, argument: object) -> None:
+        nonlocal count
+        if event in ("call", "c_call"):
+            count += 1
+
+    sys.setprofile(note)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return count
+
+
+def apply_unchecked(world: SchedulerWorld, *commands: Command) -> None:
+    """Apply an entry without the checks of the invariants, which would walk over 100,000 records."""
+    world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), commands))

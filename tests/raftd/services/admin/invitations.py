@@ -1,0 +1,12 @@
+"""Creates invitations through the Admin service."""
+
+from __future__ import annotations
+
+from raftd.pb import admin_pb2 as pb
+from tests.raftd.services.members import ServedMember
+
+
+async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
+    request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
+    answer: pb.InviteResponse = await served.admin.Invite(request)
+    return answer.token

@@ -1,0 +1,32 @@
+"""Builds and sends common Scheduler requests."""
+
+from __future__ import annotations
+
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftd.node.executors import FakeExecutor
+from tests.raftd.services.members import ServedCluster, ServedMember
+from tests.support.waiting import eventually
+
+STALE = pb.ReadOptions(stale=True)
+
+
+async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember, FakeExecutor]:
+    """Wait until the leader knows the task kinds of an executor."""
+    leader = await served.leader()
+    executor = FakeExecutor(leader.member.name, leader.member.store_id, slots=slots)
+    executor.keeps_beating = True  # on a busy machine, a test can take longer than the lease
+    executor.attach(leader.member)
+    await eventually(lambda: executor.renewals, 10, "a renewal")
+    return leader, executor
+
+
+async def submit(to: ServedMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
+    return list((await to.stub.Submit(pb.SubmitRequest(submissions=submissions), timeout=30)).replies)
+
+
+def make_task(request_id: str = "", *args: str, **changes: object) -> pb.Submission:
+    return pb.Submission(kind="noop", request_id=request_id, args=args, **changes)  # type: ignore[arg-type]  # by name
+
+
+def make_array(request_id: str, count: int, *args: str) -> pb.Submission:
+    return make_task(request_id, *args, array=pb.Array(first_index=0, last_index=count - 1))

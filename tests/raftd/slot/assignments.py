@@ -1,0 +1,44 @@
+"""Builds assignments for Python tasks and runs them on real slot processes."""
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+from msgspec.structs import replace
+
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.file_names import SURROUNDINGS, SURROUNDINGS_VARIABLE
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.tasks.builtin import PYTHON_VERSION as VERSION
+from raftd.tasks.surroundings import Surroundings, encode_modules, encrypt
+from tests.raftd.executor.fakes import Rig, assignment
+
+
+def call(counter: int, function: Callable[..., Any], *args: Any, **named: Any) -> Assignment:
+    payload = cloudpickle.dumps((function, args, named))
+    return assignment(counter, "python", VERSION, payload=payload)
+
+
+def rig(directory: Path, **settings: Any) -> Rig:
+    return Rig(directory, kinds=("python", "noop"), task_env=dict(os.environ), **settings)
+
+
+def with_runtime_env(
+    rig: Rig, task: Assignment, found: Surroundings, modules: Mapping[str, bytes] = {}
+) -> Assignment:
+    """Return a task that gets the submitter's directory, variables and modules (its surroundings) as blobs."""
+    if modules:
+        found.modules = rig.store.add(encode_modules(modules))
+    key, blob = encrypt(found)
+    files = {**task.files, SURROUNDINGS: rig.store.add(blob)}
+    return replace(task, files=files, env={**task.env, SURROUNDINGS_VARIABLE: key})
+
+
+async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
+    """Run a function for a program, and return its value."""
+    end = await one.run(replace(task, program=program))
+    assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+    assert isinstance(end.result, bytes)
+    return cloudpickle.loads(end.result)

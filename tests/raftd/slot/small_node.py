@@ -1,0 +1,46 @@
+"""A node with limited resources, and tasks to run on it."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+from msgspec.structs import replace
+
+from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.state.model import AttemptOutcome
+from raftd.scheduler.state.resources import MIB
+from tests.raftd.executor.fakes import Rig, token
+from tests.raftd.executor.slot_processes import shell
+from tests.raftd.slot.assignments import call
+
+
+class Node(Rig):
+    """A node with two slots and 500 MiB."""
+
+    def __init__(self, directory: Path, **more: Any) -> None:
+        super().__init__(directory, slots=2, kinds=("python", "shell"), task_env=dict(os.environ), **more)
+        self._count = 0
+
+    def next(self, one: Assignment, mib: int = 0, **more: Any) -> Assignment:
+        """Return an assignment with the next token, and with these fields."""
+        self._count += 1
+        memory = {"memory_bytes": mib * MIB, "node_memory_bytes": 500 * MIB}
+        return replace(one, task_id=self._count, token=token(self._count), **memory, **more)
+
+    async def result(self, one: Assignment, **more: Any) -> Any:
+        end = await self.run(self.next(one, **more))
+        assert (end.outcome, end.reason) == (AttemptOutcome.SUCCEEDED, "")
+        assert isinstance(end.result, bytes)
+        return cloudpickle.loads(end.result) if one.kind == "python" else end.result.decode().split()
+
+
+def function(code: str) -> Assignment:
+    return call(0, exec, code, {})
+
+
+def program(code: str) -> Assignment:
+    return shell(0, code)
+
+
+PID = call(0, os.getpid)

@@ -1,0 +1,132 @@
+"""A data directory on a simulated disk, and a model of its expected contents."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from raftd.raft.types import Configuration, Entry, HardState, Snapshot
+from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.errors import StorageFull
+from raftd.storage.identity import Identity
+from raftd.storage.snapshot_files import SnapshotWriter
+from tests.raftd.storage.logs import CLUSTER, FIRST, GENESIS, STORE
+from tests.verification.sim.disk import SimulatedDisk
+
+SEGMENT_BYTES = 4096
+VOTERS = Configuration((1, 2, 3), (4,), (1, 2))
+BODY = bytes(range(256)) * 40
+
+
+@dataclass(frozen=True)
+class Model:
+    """The expected content: the hard state, and every entry after the newest snapshot. Older entries may be missing."""
+
+    hard_state: HardState = FIRST
+    entries: tuple[tuple[int, Entry], ...] = ((1, GENESIS),)
+    last: tuple[int, int] = (1, 1)
+    snapshot: int = 0
+
+    def after(self, hard_state: HardState | None, entries: Sequence[Entry]) -> Model:
+        kept = [(index, item) for index, item in self.entries if not entries or index < entries[0].index]
+        kept += [(item.index, item) for item in entries]
+        last = (entries[-1].index, entries[-1].term) if entries else self.last
+        return replace(self, hard_state=hard_state or self.hard_state, entries=tuple(kept), last=last)
+
+    def replaced(self, snapshot: Snapshot, hard_state: HardState, entries: Sequence[Entry]) -> Model:
+        base = Model(hard_state, (), (snapshot.index, snapshot.term), snapshot.index)
+        return base.after(None, entries)
+
+    def matches(self, directory: DataDirectory) -> bool:
+        found = directory.recovered
+        newest = directory.snapshots.newest
+        covered = 0 if newest is None else newest.index
+        mine = [item for index, item in self.entries if index > found.base_index]
+        return (
+            found.hard_state == self.hard_state
+            and (found.last_index, found.term(found.last_index)) == self.last
+            and found.base_index <= covered
+            and covered >= self.snapshot
+            and found.entries == mine
+        )
+
+
+class Store:
+    """A data directory with a workload. Every step is acknowledged when it returns."""
+
+    def __init__(self, disk: SimulatedDisk, kept_entries: int | None = None) -> None:
+        self.disk = disk
+        self.acknowledged = Model()
+        self.next: Model | None = None
+        """The expected content after the current step."""
+        self.halfway: Model | None = None
+        """The expected content if a crash interrupts ``receive`` when the snapshot is stored, but the log is still the
+        old one."""
+        self.directory = opened(disk, kept_entries)
+
+    def append(self, hard_state: HardState | None, *entries: Entry) -> None:
+        self.next = self.acknowledged.after(hard_state, entries)
+        self.directory.log.append(hard_state, entries, sync=True)
+        self._done()
+        self.directory.log.preallocate_step()
+
+    def take(self, index: int, term: int, keep: int = 1) -> None:
+        writer = written(self.directory, index, term)
+        self.next = replace(self.acknowledged, snapshot=index)
+        self.directory.snapshots.publish(writer)
+        self._done()
+        self.directory.log.compact(index - keep)
+
+    def receive(
+        self, index: int, term: int, hard_state: HardState, *entries: Entry, full: bool = False
+    ) -> None:
+        """Replace the log by a received snapshot. If ``full``, the disk is full until the old log is removed."""
+        writer = written(self.directory, index, term, received=True)
+        self.next = self.acknowledged.replaced(writer.snapshot, hard_state, entries)
+        old = self.acknowledged.hard_state
+        at_least = HardState(max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index))
+        self.halfway = self.acknowledged.replaced(writer.snapshot, at_least, ())
+        snapshot = writer.publish()
+        if full:
+            self.disk.free_bytes = 0
+        try:
+            self.directory.log.install(snapshot, hard_state, entries)
+        except StorageFull:
+            self.disk.free_bytes = None
+            self.directory.log.install(snapshot, hard_state, entries)
+        self.disk.free_bytes = None
+        self._done()
+
+    def came_back(self, directory: DataDirectory) -> Model | None:
+        """Return which of the expected contents the directory has after a crash; None if it has none of them."""
+        allowed = (self.acknowledged, self.next, self.halfway)
+        return next((model for model in allowed if model is not None and model.matches(directory)), None)
+
+    def _done(self) -> None:
+        assert self.next is not None
+        self.acknowledged, self.next, self.halfway = self.next, None, None
+
+
+def written(directory: DataDirectory, index: int, term: int, *, received: bool = False) -> SnapshotWriter:
+    writer = directory.snapshots.begin(index, term, VOTERS, received=received)
+    for start in range(0, len(BODY), 3000):
+        writer.write(BODY[start : start + 3000])
+    writer.finish()
+    return writer
+
+
+def opened(disk: SimulatedDisk, kept_entries: int | None = None) -> DataDirectory:
+    return DataDirectory.open("/data", fs=disk, segment_bytes=SEGMENT_BYTES, kept_entries=kept_entries)
+
+
+def new_disk() -> SimulatedDisk:
+    disk = SimulatedDisk()
+    init_directory(
+        "/data", Identity(CLUSTER, STORE, "n1"), FIRST, [GENESIS], fs=disk, segment_bytes=SEGMENT_BYTES
+    )
+    return disk
+
+
+def opened_again(disk: SimulatedDisk) -> DataDirectory:
+    disk.power_off()
+    return opened(disk)

@@ -1,0 +1,142 @@
+"""Fixtures with real clusters: raftctl and raftd run as processes, in a separate state directory for each test.
+
+A test uses the `cluster` fixture and then works by command line, like a user. Clusters are always taken down after the
+test, which fails if one of their processes is left.
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import Generator, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftd.security import join_file
+from tests.support.process_cluster import (
+    COMMAND_TIMEOUT_S,
+    PATIENT,
+    ClusterFactory,
+    ProcessCluster,
+    RunByHand,
+    new_home,
+    plain_cluster,
+    show_logs,
+)
+
+_failed = pytest.StashKey[bool]()
+
+
+@pytest.fixture
+def home() -> Iterator[Path]:
+    """The state directory of a test."""
+    with new_home() as made:
+        yield made
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
+    """Creates clusters: ``cluster()`` has three nodes, ``cluster(5, "--slots", "2")`` five, ``cluster(0)`` none yet."""
+
+    def make(
+        size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
+    ) -> ProcessCluster:
+        made = ProcessCluster(name, home, extra_path)
+        if size:
+            made.run("cluster", "up", "-n", str(size), *options)
+        return made
+
+    yield make
+    if request.node.stash.get(_failed, False):
+        show_logs(home)
+
+
+@pytest.fixture
+def patient(tmp_path: Path) -> tuple[str, str]:
+    """The arguments that start a cluster with the settings PATIENT."""
+    file = tmp_path / "patient.toml"
+    file.write_text(PATIENT)
+    return "--config", str(file)
+
+
+@pytest.fixture(scope="module")
+def shared_five() -> Iterator[ProcessCluster]:
+    """Five nodes for all tests of one file. Tests use them through `five`, which restores them after each test."""
+    with plain_cluster(5) as made:
+        yield made
+
+
+@pytest.fixture
+def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
+    """Five running, idle nodes; they are restored after the test."""
+    yield from lend(request, shared_five)
+
+
+@pytest.fixture(scope="module")
+def shared_pair() -> Iterator[ProcessCluster]:
+    """Two nodes for all tests of one file. With more slots, each program would start more interpreters."""
+    with plain_cluster(2) as made:
+        yield made
+
+
+@pytest.fixture
+def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
+    """Two running, idle nodes; they are restored after the test."""
+    yield from lend(request, shared_pair)
+
+
+def lend(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
+    """Give a shared cluster to one test; afterwards heal it, start its nodes and cancel its tasks."""
+    yield shared
+    if request.node.stash.get(_failed, False):
+        show_logs(shared.home)
+    nodes = shared.nodes()
+    if any(node["process"] == "paused" for node in nodes.values()):
+        shared.run("node", "resume", *nodes, code=None)
+    if (shared.directory / "cuts.json").exists():
+        shared.run("heal")
+    if any(node["process"] not in ("running", "paused") for node in nodes.values()):
+        shared.run("cluster", "start")
+    left = shared.tasks("--state", "pending", "--state", "running")
+    if left:
+        shared.run("task", "cancel", *(task["task_id"] for task in left), code=None)
+    shared.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
+    if left:
+        shared.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Record that a test failed, so that its nodes' logs are printed before they are deleted."""
+    report = yield
+    if report.when == "call" and report.failed:
+        item.stash[_failed] = True
+    return report
+
+
+@pytest.fixture
+def by_hand() -> Iterator[RunByHand]:
+    """Starts a member without raftctl, with its output in a file, and stops it after the test."""
+    started = []
+
+    def run(cluster: ProcessCluster, data: Path, said: Path, address: str) -> "subprocess.Popen[bytes]":
+        own, file = join_file.read(cluster.join_file), said.with_suffix(".join")
+        name = json.loads((data / "identity.json").read_text())["name"]
+        join_file.write(file, own.for_new_member(name, address, own.members), replace=True)
+        words = ["run", f"--join-file={file}", f"--data-dir={data}", "--one-machine"]
+        with said.open("wb") as output:
+            one = subprocess.Popen(
+                [sys.executable, "-m", "raftd", *words],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd=cluster.home,
+                env=cluster.environment,
+            )
+        started.append(one)
+        return one
+
+    yield run
+    for one in started:
+        one.terminate()
+        one.wait(COMMAND_TIMEOUT_S)

@@ -1,0 +1,36 @@
+"""Replays the commands in docs/many-machines.md on several hosts."""
+
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from tests.support import ROOT
+from tests.support.hosts import Host
+
+PAGE = ROOT / "docs" / "many-machines.md"
+
+FOUNDERS = ("m1", "m2", "m3")
+
+SCP = 'scp() { to="${@: -1}"; cp "${@:1:$#-1}" "../${to%:}/"; }'
+"""The hosts run no SSH server, but the test sees their home directories as neighbours."""
+
+
+def documented_commands(page: Path, section: str) -> Iterator[tuple[str, str]]:
+    """Yield the commands of a section, each with the name of the host on which the reader types it."""
+    text = page.read_text(encoding="utf-8").split(f"# {section}\n")[1].split("\n## ")[0]
+    for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
+        for host, line in re.findall(r"^(\w+)\$ (.*)$", block, re.MULTILINE):
+            yield from ((name, line) for name in (FOUNDERS if host == "each" else (host,)))
+
+
+def follow(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
+    """Type the commands that start a cluster. Return the settings of the shell on m1, and the last output."""
+    settings, output = SCP, ""
+    for name, line in commands:
+        if line.startswith("export "):
+            settings += f"; {line}"
+        elif line.startswith("raftd "):
+            hosts[name].start(f"exec {line}")
+        else:
+            output = hosts[name].run(f"{settings}; {line}")
+    return settings, output

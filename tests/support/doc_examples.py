@@ -1,0 +1,105 @@
+"""Parses the files and console sessions in a documentation page, and replays them."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support import ROOT
+from tests.support.process_cluster import ProcessCluster
+
+COMMAND_TIMEOUT_S = 120
+
+_BLOCK = re.compile(r"(?:`([\w.-]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_TIME = r"\d\d:\d\d:\d\d\.\d+|(?:\d+m)?\d+(?:\.\d+)? ?m?s"
+_VARYING = re.compile(
+    rf"\b({_TIME}|[jnt]\d+|term \d+|request id \S+|\d+ bytes|on \d nodes?|partitioned: .*"
+    r"|up to \d+|begins at \d+|[\d.]+ KiB)\b"
+    r"|^note: .*\n|^.*; for details: raftctl task explain t\d+\n"
+    r"|; it is unknown whether the request was accepted",
+    re.MULTILINE,
+)
+"""What can be different in each run: times, names, and what depends on how busy the machine is."""
+
+
+@dataclass(frozen=True)
+class File:
+    """A file that a page of the documentation tells its readers to create.
+
+    On the page, it is a code block. The paragraph before it ends with the name of the file and a colon.
+    """
+
+    name: str
+    content: str
+
+
+@dataclass(frozen=True)
+class Command:
+    """A line of a ``console`` block that begins with ``$``, and the output below it. ``...`` stands for any lines."""
+
+    line: str
+    output: str
+
+
+def steps(page: Path, heading: str = "") -> Iterator[File | Command]:
+    """Yield what the reader of a page does, in order. With `heading`, read only that section."""
+    text = page.read_text(encoding="utf-8")
+    if heading:
+        text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    for name, language, content in _BLOCK.findall(text):
+        if name and language != "console":
+            yield File(name, content)
+        elif language == "console":
+            for typed in re.split(r"^\$ ", content, flags=re.MULTILINE)[1:]:
+                line, _, output = typed.replace("\\\n", "").partition("\n")
+                yield Command(line, output)
+
+
+def recipe(heading: str) -> Iterator[File | Command]:
+    """Yield the steps of a section of docs/recipes.md."""
+    return steps(ROOT / "docs" / "recipes.md", heading)
+
+
+def without_varying(output: str) -> str:
+    """Replace what can be different in each run, also the widths of columns."""
+    output = re.sub(r" +", " ", output)
+    return _VARYING.sub(lambda found: "*" if found[1] else "", output)
+
+
+def pattern_of(output: str) -> re.Pattern[str]:
+    """Convert a documented output to a pattern for the real output. A line ``...`` matches any number of lines."""
+    parts = re.split(r"^\.\.\.\n", without_varying(output), flags=re.MULTILINE)
+    return re.compile(r"(?:.*\n)*".join(map(re.escape, parts)))
+
+
+def follow(done: Iterable[File | Command], home: Path, directory: Path) -> None:
+    """Create the files and type the commands, and check what the commands print."""
+    environment = ProcessCluster("default", home).environment
+    environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
+    for step in done:
+        if isinstance(step, File):
+            (directory / step.name).write_text(step.content)
+            continue
+        if step.line.startswith("export "):
+            name, _, value = step.line.removeprefix("export ").partition("=")
+            environment[name] = value
+            continue
+        ended = subprocess.run(
+            ["bash", "-c", step.line],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+            cwd=directory,
+            env=environment,
+        )
+        assert pattern_of(step.output).fullmatch(without_varying(ended.stdout)), (
+            f"$ {step.line}\n--- printed:\n{ended.stdout}--- documented:\n{step.output}"
+        )

@@ -1,0 +1,37 @@
+"""Two client programs: the first submits a named ``map``, and the second collects its results."""
+
+from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import DEADLINE_S
+from tests.support.waiting import wait_until
+
+_COMMON = """
+import dataclasses, os
+from raftctl import Client, RaftExecutor
+
+@dataclasses.dataclass
+class Square:
+    area: int
+"""
+FIRST = f"""{_COMMON}
+def square(x):
+    if x >= 4:
+        os.system("until [ -e gate ]; do sleep 0.1; done")
+    return Square(x * x)
+
+list(RaftExecutor(2, name="vec").map(square, range(20), progress=True))
+"""
+SECOND = f"""{_COMMON}
+with Client() as client:
+    futures = client.futures("vec")
+    open("gate", "w").close()
+    assert client.gather(futures, progress=True) == [Square(x * x) for x in range(20)]
+"""
+
+
+def wait_for_gate(made: ProcessCluster) -> None:
+    """Wait until the first calls of `FIRST` have ended, and the next ones wait for `SECOND`."""
+
+    def counts() -> list[tuple[str, int, int]]:
+        return [(job["task"], job["succeeded"], job["running"]) for job in made.status()["jobs"]]
+
+    wait_until(lambda: counts() == [("vec", 4, 2)], DEADLINE_S, "status shows the job")

@@ -1,0 +1,52 @@
+"""Allocates loopback ports that do not collide between concurrent test processes."""
+
+import functools
+import itertools
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+
+PORTS_OF_ONE_PROCESS = 400
+
+
+@functools.cache
+def _own_ports() -> tuple[socket.socket, Iterator[int]]:
+    """Return the ports that only this process uses for its tests, and a socket at the first port of their range.
+
+    The socket keeps the range: other processes that run tests cannot bind it, and take another range. All ranges are
+    below the ports of local clusters, and below those that the system uses for outgoing connections.
+    """
+    for first in range(2_000, 10_000, PORTS_OF_ONE_PROCESS):
+        claim = socket.socket()
+        try:
+            claim.bind(("127.0.0.1", first))
+        except OSError:
+            claim.close()
+            continue
+        return claim, itertools.cycle(range(first + 1, first + PORTS_OF_ONE_PROCESS - 2, 3))
+    raise AssertionError("no range of ports is free for the tests")
+
+
+def free_ports(count: int) -> list[int]:
+    """Return distinct loopback ports for nodes, which are free now together with the next two: for nodes and metrics.
+
+    No other test gets them before this process has used up its range.
+    """
+    _, own = _own_ports()
+    found: list[int] = []
+    while len(found) < count:
+        port = next(own)
+        with ExitStack() as stack, suppress(OSError):  # another program uses one of them
+            for number in range(port, port + 3):
+                probe = stack.enter_context(socket.socket())
+                probe.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+                )  # as servers do: ignore closed connections
+                probe.bind(("127.0.0.1", number))
+            found.append(port)
+    return found
+
+
+def free_port() -> int:
+    """Return one free port; see `free_ports`."""
+    return free_ports(1)[0]

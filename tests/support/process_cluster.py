@@ -1,0 +1,272 @@
+"""Local clusters of real processes, which tests drive through the command line."""
+
+import contextlib
+import dataclasses
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.process import ProcessIdentity, find_by_marker, send_signal, wait_for_exit
+from raftd.security import join_file
+from raftd.security.tls import TlsConfig
+from tests.support import ROOT
+from tests.support.forkserver import run_command
+from tests.support.waiting import wait_until
+
+COMMAND_TIMEOUT_S = 180.0
+LOG_LINES = 25
+
+PATIENT = "election_ticks = 40\nheartbeat_ticks = 8\n"
+"""Settings for tests that need a stable leader, or that use an isolated leader before it steps down.
+
+A busy machine can delay a process for a second, which causes an election if the election timeout is shorter.
+"""
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    """Result of a command."""
+
+    arguments: tuple[str, ...]
+    code: int
+    stdout: str
+    stderr: str
+
+    def json(self) -> Any:
+        """Return stdout, which must be one JSON value."""
+        return json.loads(self.stdout)
+
+    def __str__(self) -> str:
+        return f"raftctl {' '.join(self.arguments)}: exit code {self.code}\n{self.stdout}\n{self.stderr}"
+
+
+@dataclasses.dataclass(frozen=True)
+class ProcessCluster:
+    """A local cluster that a test controls with ``raftctl`` commands.
+
+    Attributes:
+        extra_path: directories in which its nodes find task kinds other than raftd's own.
+    """
+
+    name: str
+    home: Path
+    extra_path: tuple[Path, ...] = ()
+
+    @property
+    def directory(self) -> Path:
+        """The cluster's directory."""
+        return self.home / "raftctl" / self.name
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment variables for raftctl commands on this cluster."""
+        kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))}
+        return {
+            **kept,
+            "XDG_STATE_HOME": str(self.home),
+            "XDG_CONFIG_HOME": str(self.home),
+            "RAFTCTL_CLUSTER": self.name,
+            "PYTHONPATH": os.pathsep.join(map(str, (ROOT, *self.extra_path))),
+            "NO_COLOR": "1",
+            "RAFTD_SLOTS": "1",  # for nodes that a test starts itself; they would have a slot for each core
+        }
+
+    @property
+    def join_file(self) -> Path:
+        """The join file of one of its members."""
+        return min(self.directory.glob("n*.join"))
+
+    @property
+    def token(self) -> str:
+        """The token of the cluster."""
+        return join_file.read(self.join_file).token
+
+    def endpoints(self, *addresses: str) -> Endpoints:
+        """Return how a client on another machine reaches these nodes; by default all that ``node list`` shows."""
+        own = join_file.read(self.join_file)
+        nodes = [("", one) for one in addresses] or [
+            (name, row["address"]) for name, row in self.nodes().items()
+        ]
+        return Endpoints(tuple(nodes), own.token, own.signing_certificates, self.name)
+
+    def encryption(self) -> TlsConfig:
+        """Return what a gRPC channel to a member needs."""
+        return TlsConfig(join_file.read(self.join_file).signing_certificates.encode())
+
+    def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
+        """Run a command to its end and check its exit code (None: any)."""
+        outcome = Outcome(
+            arguments,
+            *run_command(
+                arguments,
+                stdin=stdin,
+                cwd=self.home,
+                environment=self.environment,
+                timeout_s=COMMAND_TIMEOUT_S,
+            ),
+        )
+        assert code is None or outcome.code == code, f"expected exit code {code}\n{outcome}"
+        assert "Traceback" not in outcome.stderr, outcome
+        return outcome
+
+    def start(self, *arguments: str) -> "subprocess.Popen[str]":
+        """Start a command in the background, in its own process; the caller must end it."""
+        return subprocess.Popen(
+            [sys.executable, "-m", "raftctl", *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            cwd=self.home,
+            env=self.environment,
+        )
+
+    def json(self, *arguments: str, code: int | None = 0) -> Any:
+        """Return the value that a command prints with ``-o json``."""
+        return self.run(*arguments, "-o", "json", code=code).json()
+
+    def status(self, *arguments: str) -> dict[str, Any]:
+        """Return the output of ``status -o json``."""
+        found: dict[str, Any] = self.json("status", *arguments)
+        return found
+
+    def nodes(self) -> dict[str, dict[str, Any]]:
+        """Return the output of ``node list -o json``, by name."""
+        return {row["id"]: row for row in self.json("node", "list")}
+
+    def task(self, task_id: str, *options: str) -> dict[str, Any]:
+        """Return the output of ``task info -o json``."""
+        found: dict[str, Any] = self.json("task", "info", task_id, *options)
+        return found
+
+    def tasks(self, *options: str) -> list[dict[str, Any]]:
+        """Return the output of ``task list -o json``."""
+        found: list[dict[str, Any]] = self.json("task", "list", *options)
+        return found
+
+    def of_raft(self) -> dict[str, dict[str, Any]]:
+        """Return the output of ``raft status -o json``: the Raft state of each node that answers, by name."""
+        return {node["id"]: node for node in self.json("raft", "status", "--timeout", "20s")["nodes"]}
+
+    def submit(self, *words: str) -> str:
+        """Submit a task or job and return its id."""
+        return self.run("submit", "-q", *words).stdout.strip()
+
+    def wait_running(self, task_id: str) -> dict[str, Any]:
+        """Wait until the task runs, and return its attempt."""
+
+        def running() -> dict[str, Any] | None:
+            task = self.task(task_id)
+            attempt: dict[str, Any] | None = task["attempts"][-1] if task["state"] == "running" else None
+            return attempt
+
+        return wait_until(running, 30, f"{task_id} runs") or {}
+
+    def leader(self, timeout_s: float = 30.0) -> str:
+        """Wait until a majority follows a leader, and return its name."""
+
+        def known() -> str | None:
+            asked = self.run("status", "--timeout", "1s", "-o", "json", code=None)
+            found: dict[str, Any] = asked.json() if asked.code == 0 else {"stale": True}
+            return None if found["stale"] else found["leader"]
+
+        return wait_until(known, timeout_s, "a leader") or ""
+
+    def pid(self, node: str) -> int:
+        """Return the pid of a running node."""
+        pid: int = json.loads((self.directory / node / "pid.json").read_text())["pid"]
+        return pid
+
+    def process(self, node: str) -> ProcessIdentity | None:
+        """Return the process of a node, which may have ended. Return None if a command has stopped the node."""
+        file = self.directory / node / "pid.json"
+        found = json.loads(file.read_text()) if file.exists() else None
+        return None if found is None else ProcessIdentity(found["pid"], found["started"])
+
+    def processes(self) -> tuple[ProcessIdentity, ...]:
+        """Return all running processes of the cluster: its nodes, and everything that they have started (Linux)."""
+        return find_by_marker("XDG_STATE_HOME", [str(self.home)])
+
+
+ClusterFactory = Callable[..., ProcessCluster]
+
+
+def shell(body: str) -> tuple[str, ...]:
+    """Return the arguments that submit a shell script. They must be the last ones, after all options."""
+    return ("shell", "--", "sh", "-c", body)
+
+
+@contextlib.contextmanager
+def new_home() -> Iterator[Path]:
+    """Create a separate state directory, and take down its clusters at the end."""
+    with tempfile.TemporaryDirectory(prefix="raftctl-") as made:
+        try:
+            yield Path(made)
+        finally:
+            take_down(Path(made))
+
+
+@contextlib.contextmanager
+def patient_cluster(size: int) -> Iterator[ProcessCluster]:
+    """A cluster with a long election timeout (``PATIENT``), for the tests of one file."""
+    with new_home() as home:
+        (home / "patient.toml").write_text(PATIENT)
+        made = ProcessCluster("test", home)
+        made.run("cluster", "up", "-n", str(size), "--config", str(home / "patient.toml"))
+        yield made
+
+
+@contextlib.contextmanager
+def plain_cluster(size: int) -> Iterator[ProcessCluster]:
+    """A cluster with the default settings, for the tests of one file.
+
+    Each file starts its own nodes. That takes less CPU time than keeping an idle cluster until the last test.
+    """
+    with new_home() as home:
+        made = ProcessCluster("test", home)
+        made.run("cluster", "up", "-n", str(size))
+        yield made
+
+
+def take_down(home: Path) -> None:
+    """Take down every cluster of a state directory; fail if one of their processes is left."""
+    any_cluster = ProcessCluster("test", home)
+    down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
+    left = wait_for_exit(any_cluster.processes(), 5)
+    for identity in left:
+        send_signal(identity, signal.SIGKILL)
+    assert down.code == 0, down
+    assert not left, f"processes outlived their cluster: {[_named(one) for one in left]}"
+
+
+def _named(identity: ProcessIdentity) -> str:
+    command = Path(f"/proc/{identity.pid}/cmdline")
+    return f"{identity.pid} {command.read_bytes() if command.exists() else b''!r}"
+
+
+def show_logs(home: Path) -> None:
+    """Print the end of every log, for the report of a failure."""
+    for log in sorted(home.glob("raftctl/*/*/*.log")):
+        lines = log.read_text(errors="replace").splitlines()[-LOG_LINES:]
+        print(f"--- {log.relative_to(home)}", *lines, sep="\n")
+
+
+RunByHand = Callable[..., "subprocess.Popen[bytes]"]
+
+
+def wait_for_log(file: Path, words: str) -> None:
+    """Wait until a log contains this text."""
+    wait_until(lambda: file.exists() and words in file.read_text(), 30, f"{file.name} contains {words!r}")
+
+
+def fencing_token(attempt: dict[str, Any]) -> tuple[int, int]:
+    """Return the fencing token: its epoch and counter."""
+    epoch, counter = map(int, attempt["fencing_token"].split("."))
+    return epoch, counter

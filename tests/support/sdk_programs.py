@@ -1,0 +1,37 @@
+"""Runs SDK client programs against a cluster of real processes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.process_cluster import ProcessCluster
+
+DEADLINE_S = 120
+
+
+def run_python(cluster: ProcessCluster, *arguments: str) -> str:
+    """Run Python with access to the cluster and return its stdout. Warnings are errors."""
+    ended = subprocess.run(
+        [sys.executable, "-W", "error", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+        cwd=cluster.home,
+        env=cluster.environment,
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stderr == ""
+    return ended.stdout
+
+
+def remote_environment(cluster: ProcessCluster, home: Path) -> dict[str, str]:
+    """Return the environment of a program on another machine: it knows only the join file of the cluster."""
+    return {
+        **cluster.environment,
+        "XDG_STATE_HOME": str(home),
+        "RAFTCTL_CLUSTER": "",
+        "RAFTCTL_JOIN_FILE": str(cluster.join_file),
+    }

@@ -1,0 +1,48 @@
+"""Polling helpers. This is the only module under tests/ that may sleep; tests wait for conditions instead."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+POLL_S = 0.01
+
+
+def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:
+    """Call `predicate` until it returns a true value, and return that.
+
+    Many predicates run a command. The pause between two calls is twice as long as a call. Otherwise the predicates
+    would slow down the processes for which the test waits.
+
+    Raises AssertionError with the text `what` after `timeout_s` seconds.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        began = time.monotonic()
+        if value := predicate():
+            return value
+        _give_up_at(deadline, timeout_s, what)
+        time.sleep(max(POLL_S, 2 * (time.monotonic() - began)))
+
+
+async def eventually(
+    predicate: Callable[[], T | Awaitable[T]], timeout_s: float, what: str, *, poll_s: float = POLL_S
+) -> T:
+    """Like `wait_until`, on the event loop; `predicate` may be a coroutine function."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        began = time.monotonic()
+        value = predicate()
+        if isinstance(value, Awaitable):
+            value = await value
+        if value:
+            return value
+        _give_up_at(deadline, timeout_s, what)
+        await asyncio.sleep(max(poll_s, 2 * (time.monotonic() - began)))
+
+
+def _give_up_at(deadline: float, timeout_s: float, what: str) -> None:
+    if time.monotonic() >= deadline:
+        raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")
