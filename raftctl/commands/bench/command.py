@@ -69,32 +69,32 @@ async def bench(
             _check_failover(status)
         if status.pending or status.running:
             notify(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
-        chosen, skipped = _select_measurements(status, names or (), is_local=options.address is None)
-        share_s = duration_s / (len(chosen) + kill_leader)
+        selected, skipped = _select_measurements(status, names or (), is_local=options.address is None)
+        budget_s = duration_s / (len(selected) + kill_leader)
         bench = Workbench(client)
         show("looking at the disks")
-        found = await measurements.probe_baseline(bench, local=options.address is None)
-        figures: dict[str, BenchResult] = {}
+        baseline = await measurements.probe_baseline(bench, local=options.address is None)
+        results: dict[str, BenchResult] = {}
         rows: list[dict[str, Any]] = []
-        for name in chosen:
-            one = MEASUREMENTS[name]
-            show(f"{name}: {one.description} ({len(rows) + 1} of {len(chosen) + kill_leader})")
-            figures[name] = await one.run(bench, share_s)
-            rows.append(_result_to_json(name, one.description, figures[name]))
+        for name in selected:
+            measurement = MEASUREMENTS[name]
+            show(f"{name}: {measurement.description} ({len(rows) + 1} of {len(selected) + kill_leader})")
+            results[name] = await measurement.run(bench, budget_s)
+            rows.append(_result_to_json(name, measurement.description, results[name]))
         if launcher is not None:
-            figure = await _measure_failover(bench, launcher, share_s, show)
-            rows.append(_result_to_json(FAILOVER, "from the leader's death to the next submission", figure))
-    said = measurements.diagnose(found, figures.get("commit"))
-    value = {
+            result = await _measure_failover(bench, launcher, budget_s, show)
+            rows.append(_result_to_json(FAILOVER, "from the leader's death to the next submission", result))
+    findings = measurements.diagnose(baseline, results.get("commit"))
+    report = {
         "cluster": client.cluster,
         "leader": status.leader,
         "nodes": sum(not row.is_removed for row in status.nodes),
         "slots": sum(row.slots for row in status.nodes),
         "measurements": rows,
         "skipped": skipped,
-        **_conditions_to_json(found, said),
+        **_conditions_to_json(baseline, findings),
     }
-    emit(options, value, [row["name"] for row in rows], lambda: _render_report(value, said))
+    emit(options, report, [row["name"] for row in rows], lambda: _render_report(report, findings))
 
 
 def _select_measurements(
@@ -110,18 +110,18 @@ def _select_measurements(
         raise CliError(
             "nothing can be measured: no node has slots", "raftctl node add --worker", ExitCode.REJECTED
         )
-    chosen, skipped = [], {}
+    selected, skipped = [], {}
     for name in names or MEASUREMENTS:
         kind = MEASUREMENTS[name].kind
         if kind in kinds:
-            chosen.append(name)
+            selected.append(name)
             continue
-        why = f"no node allows tasks of the kind {kind}"
-        allow = f"{'raftctl cluster restart' if is_local else 'start `raftd run` again with'} --allow {kind}"
+        reason = f"no node allows tasks of the kind {kind}"
+        hint = f"{'raftctl cluster restart' if is_local else 'start `raftd run` again with'} --allow {kind}"
         if names:
-            raise CliError(f"{name} cannot be measured: {why}", allow, ExitCode.REJECTED)
-        skipped[name] = f"{why}; {allow}"
-    return chosen, skipped
+            raise CliError(f"{name} cannot be measured: {reason}", hint, ExitCode.REJECTED)
+        skipped[name] = f"{reason}; {hint}"
+    return selected, skipped
 
 
 def _describe_load(status: Status) -> str:
@@ -148,13 +148,13 @@ async def _measure_failover(
     bench: Workbench, launcher: Launcher, duration_s: float, show: Callable[[str], None]
 ) -> BenchResult:
     """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
-    figure = BenchResult()
+    result = BenchResult()
     end_s = time.monotonic() + duration_s
-    while not figure.times_ms or time.monotonic() < end_s:
-        show(f"{FAILOVER}: killing the leader (kill {len(figure.times_ms) + 1})")
-        figure.times_ms.append(await measurements.kill_leader(bench, launcher))
+    while not result.times_ms or time.monotonic() < end_s:
+        show(f"{FAILOVER}: killing the leader (kill {len(result.times_ms) + 1})")
+        result.times_ms.append(await measurements.kill_leader(bench, launcher))
     await bench.clean_up()
-    return figure
+    return result
 
 
 # --- the output -------------------------------------------------------------------------------------------------------
@@ -163,54 +163,54 @@ async def _measure_failover(
 _COLOURS = {"good": "green", "slow_disk": "yellow", "busy_machine": "yellow"}
 
 
-def _result_to_json(name: str, description: str, figure: BenchResult) -> dict[str, Any]:
+def _result_to_json(name: str, description: str, result: BenchResult) -> dict[str, Any]:
     """Return one measurement as data for JSON. If only single operations were timed, `per_second` is null."""
     return {
         "name": name,
         "what": description,
-        "p50_ms": _round_float(figure.p50_ms),
-        "p99_ms": _round_float(figure.p99_ms),
-        "per_second": _round_float(figure.per_second),
-        "count": len(figure.times_ms) or None,
-        "rounds": len(figure.rates) or None,
+        "p50_ms": _round_float(result.p50_ms),
+        "p99_ms": _round_float(result.p99_ms),
+        "per_second": _round_float(result.per_second),
+        "count": len(result.times_ms) or None,
+        "rounds": len(result.rates) or None,
     }
 
 
-def _conditions_to_json(found: Baseline, said: Sequence[Finding]) -> dict[str, Any]:
+def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict[str, Any]:
     """Return the state of the nodes before the measurements, and the findings, as data for JSON."""
     return {
-        **{key: _round_float(value) for key, value in dump_fields(found, fsync_ms="").items()},
-        "fsync_ms": {name: _round_float(value) for name, value in found.fsync_ms.items()},
-        "findings": [dump_fields(one, try_="try") for one in said],
+        **{key: _round_float(value) for key, value in dump_fields(baseline, fsync_ms="").items()},
+        "fsync_ms": {name: _round_float(value) for name, value in baseline.fsync_ms.items()},
+        "findings": [dump_fields(finding, try_="try") for finding in findings],
     }
 
 
-def _render_report(value: Mapping[str, Any], said: Sequence[Finding]) -> Group:
+def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Group:
     """Return the table of the measurements, and what they mean."""
     table = style.make_table(
-        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_describe_cluster(value)
+        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_describe_cluster(report)
     )
-    for one in value["measurements"]:
+    for finding in report["measurements"]:
         table.add_row(
-            Text(one["name"], style="bold"),
-            one["what"],
-            _format_ms(one["p50_ms"]),
-            _format_ms(one["p99_ms"]),
-            "-" if one["per_second"] is None else f"{one['per_second']:,.0f}",
+            Text(finding["name"], style="bold"),
+            finding["what"],
+            _format_ms(finding["p50_ms"]),
+            _format_ms(finding["p99_ms"]),
+            "-" if finding["per_second"] is None else f"{finding['per_second']:,.0f}",
         )
     parts: list[RenderableType] = [table, Text()]
-    for why in dict.fromkeys(value["skipped"].values()):
-        names = ", ".join(name for name, its in value["skipped"].items() if its == why)
-        parts.append(Text(f"not measured: {names}: {why}", style="yellow"))
-    for one in said:
-        parts.append(Text(one.message, style=_COLOURS.get(one.code, "")))
-        if one.try_:
-            parts.append(Text(f"  {one.try_}", style="dim"))
+    for reason in dict.fromkeys(report["skipped"].values()):
+        names = ", ".join(name for name, cause in report["skipped"].items() if cause == reason)
+        parts.append(Text(f"not measured: {names}: {reason}", style="yellow"))
+    for finding in findings:
+        parts.append(Text(finding.message, style=_COLOURS.get(finding.code, "")))
+        if finding.try_:
+            parts.append(Text(f"  {finding.try_}", style="dim"))
     return Group(*parts)
 
 
-def _describe_cluster(value: Mapping[str, Any]) -> str:
-    return f"nodes {value['nodes']}, slots {value['slots']}, leader {value['leader']}"
+def _describe_cluster(report: Mapping[str, Any]) -> str:
+    return f"nodes {report['nodes']}, slots {report['slots']}, leader {report['leader']}"
 
 
 def _format_ms(value: float | None) -> str:

@@ -81,7 +81,7 @@ class Workbench:
     async def call_many(self, count: int) -> None:
         """Call a Python function many times, and wait for all results. Each call is a separate submission."""
         with self._caller._batch():  # `map` would submit one array, because the calls have a name
-            futures = [self._caller.call(abs, number) for number in range(count)]
+            futures = [self._caller.call(abs, index) for index in range(count)]
         self._tasks += futures
         await self.client.gather(futures)
 
@@ -89,12 +89,12 @@ class Workbench:
         """Cancel the submitted tasks that have not ended, and delete all of them."""
         tasks, self._tasks = self._tasks, []
         jobs, self._jobs = self._jobs, []
-        for first in range(0, len(tasks), CLEANUP_BATCH_SIZE):
-            cancelled = await self.client.cancel(*tasks[first : first + CLEANUP_BATCH_SIZE])
-            running = [one.id for one in cancelled if one.id and not one.state.terminal]
+        for start in range(0, len(tasks), CLEANUP_BATCH_SIZE):
+            cancelled = await self.client.cancel(*tasks[start : start + CLEANUP_BATCH_SIZE])
+            running = [reply.id for reply in cancelled if reply.id and not reply.state.terminal]
             if running:
                 await self.client.wait(running)
-            await self.client.purge(*(one.id for one in cancelled if one.id))
+            await self.client.purge(*(reply.id for reply in cancelled if reply.id))
         for job_id in jobs:
             await self.client.cancel(job_id)
             await self.client.wait_job(job_id)
@@ -149,43 +149,43 @@ class Measurement:
     """
 
     description: str
-    round: Callable[[Workbench, BenchResult], Awaitable[None]]
+    run_round: Callable[[Workbench, BenchResult], Awaitable[None]]
     kind: str = "noop"
 
     async def run(self, bench: Workbench, duration_s: float) -> BenchResult:
         """Run rounds for about this long, but at least one. Delete the tasks of each round, also after an error."""
-        figure = BenchResult()
-        end_s = time.monotonic() + duration_s
+        result = BenchResult()
+        deadline_s = time.monotonic() + duration_s
         while True:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             try:
-                await self.round(bench, figure)
+                await self.run_round(bench, result)
             except BaseException:  # this includes Ctrl-C
                 await bench.clean_up_after_error()
                 raise
             await bench.clean_up()
             now_s = time.monotonic()
             # Stop if less than half of the time of a round is left.
-            if now_s + (now_s - began_s) / 2 >= end_s:
-                return figure
+            if now_s + (now_s - start_s) / 2 >= deadline_s:
+                return result
 
 
 async def _latency_round(
-    action: Callable[[Workbench], Awaitable[None]], bench: Workbench, figure: BenchResult
+    action: Callable[[Workbench], Awaitable[None]], bench: Workbench, result: BenchResult
 ) -> None:
     """Repeat one operation for a round, and store how long each one took."""
-    figure.times_ms += await timing.measure_latency(partial(action, bench), ROUND_S)
+    result.times_ms += await timing.measure_latency(partial(action, bench), ROUND_S)
 
 
 async def _burst_round(
-    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, figure: BenchResult
+    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, result: BenchResult
 ) -> None:
     """Start many operations together, and store their rate."""
-    figure.rates.append(await timing.measure_burst(partial(action, bench), BURST_SIZE))
+    result.rates.append(await timing.measure_burst(partial(action, bench), BURST_SIZE))
 
 
-async def _concurrent_round(bench: Workbench, figure: BenchResult) -> None:
-    figure.rates.append(await timing.measure_throughput(bench.submit_delayed, CONCURRENCY, ROUND_S))
+async def _concurrent_round(bench: Workbench, result: BenchResult) -> None:
+    result.rates.append(await timing.measure_throughput(bench.submit_delayed, CONCURRENCY, ROUND_S))
 
 
 MEASUREMENTS = {
@@ -251,10 +251,10 @@ class Finding:
 
 async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
     """Submit a few tasks. After each one, ask the nodes how long the last write to their logs took."""
-    before = await bench.client.admin.node_infos()
+    initial_infos = await bench.client.admin.node_infos()
     load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
     writes: defaultdict[str, list[float]] = defaultdict(list)
-    infos = before
+    infos = initial_infos
     for _ in range(PROBE_COUNT):
         await bench.submit_delayed()
         infos = await bench.client.admin.node_infos()
@@ -263,43 +263,43 @@ async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
                 writes[name].append(info.fsync_ms)
     await bench.clean_up()
     return Baseline(
-        fsync_ms={name: median(found) for name, found in sorted(writes.items())},
+        fsync_ms={name: median(samples) for name, samples in sorted(writes.items())},
         fsync_max_ms=max((info.fsync_max_ms for info in infos.values()), default=0.0),
-        late_ms=max((info.late_ms for info in before.values()), default=0.0),
+        late_ms=max((info.late_ms for info in initial_infos.values()), default=0.0),
         load=load,
     )
 
 
-def diagnose(found: Baseline, commit: BenchResult | None) -> list[Finding]:
+def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
     """Return what the figures mean: whether something slows the cluster down, and what limits a commit."""
-    said = []
-    slow = [f"{name} {ms:.0f} ms" for name, ms in found.fsync_ms.items() if ms > SLOW_FSYNC_MS]
-    if slow:
-        said.append(
+    findings = []
+    slow_disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
+    if slow_disks:
+        findings.append(
             Finding(
                 "slow_disk",
-                f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(slow)})",
+                f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(slow_disks)})",
                 "put the data directories on a faster disk",
             )
         )
-    busy = []
-    if found.load is not None and found.load > BUSY_LOAD:
-        busy.append(f"{found.load:.1f} programs compete for each core")
-    if found.late_ms > LATE_MS:
-        busy.append(f"a node reacted {found.late_ms:.0f} ms late")
-    if busy:
-        said.append(
+    symptoms = []
+    if baseline.load is not None and baseline.load > BUSY_LOAD:
+        symptoms.append(f"{baseline.load:.1f} programs compete for each core")
+    if baseline.late_ms > LATE_MS:
+        symptoms.append(f"a node reacted {baseline.late_ms:.0f} ms late")
+    if symptoms:
+        findings.append(
             Finding(
                 "busy_machine",
-                f"busy machine: before the measurements, {' and '.join(busy)}",
+                f"busy machine: before the measurements, {' and '.join(symptoms)}",
                 "measure again when other programs have ended",
             )
         )
-    if not said:
-        said.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
+    if not findings:
+        findings.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
     if commit is not None and commit.p50_ms is not None:
-        said.append(_find_bottleneck(found.commit_fsync_ms, commit.p50_ms))
-    return said
+        findings.append(_find_bottleneck(baseline.commit_fsync_ms, commit.p50_ms))
+    return findings
 
 
 def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
@@ -325,11 +325,11 @@ async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
     process = launcher.directory.process(leader) if leader else None
     if leader is None or process is None:
         raise CliError("the leader has no process on this machine", "raftctl status", ExitCode.UNAVAILABLE)
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     send_signal(process.identity, signal.SIGKILL)
     await bench.submit_delayed()
-    took_ms = 1000 * (time.monotonic() - began_s)
+    elapsed_ms = 1000 * (time.monotonic() - start_s)
     outcome = await launcher.start()
     if outcome.failures:
         raise NodesFailed(outcome.failures)
-    return took_ms
+    return elapsed_ms

@@ -97,7 +97,7 @@ async def render(
       raftctl render --width 800 --height 450 -o spheres.png
       raftctl render scene.xml -D angle=20 -o frame_2.png
     """
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     file = options.output_file or DEFAULT_FILE
     parameters = dict(parse_pair("--define", text) for text in define or ())
     if parameters and scene is None:
@@ -109,9 +109,9 @@ async def render(
     except ValueError as error:
         raise UsageError(str(error)) from None
     frame = FrameOptions(width, height, samples, grid, seed)
-    if_refused = ""
+    failure_hint = ""
     if scene is not None and bundle is not None:
-        frame, if_refused = _inspect_scene(options, scene, parameters, bundle, frame)
+        frame, failure_hint = _inspect_scene(options, scene, parameters, bundle, frame)
     if assemble is not None:
         try:
             image.assemble_file(assemble, file)
@@ -125,10 +125,10 @@ async def render(
         frame = replace(frame, scene=f"blob:{digest}")
     try:
         job = await _submit(options, client, frame, priority, request_id or new_request_id())
-        summary = await _finish_render(options, client, job, file, began_s)
+        summary = await _finish_render(options, client, job, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
         # The cluster checks the size of the frame, and Mitsuba finds some faults only while it renders.
-        error.try_ = if_refused or error.try_
+        error.try_ = failure_hint or error.try_
         raise
     output.emit(options, summary, [str(file)], lambda: format_summary(summary))
 
@@ -142,27 +142,27 @@ def _inspect_scene(
     except BundleError as error:
         raise UsageError(f"{scene}: {error}", suggest_mitsuba(scene, parameters, error.elements)) from None
     size = _resolve_size(read_frame_settings(elements), frame.width, frame.height, frame.samples)
-    notes, unchanged = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
+    notes, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"the defaults of this command, not those of Mitsuba, are used for: {', '.join(unset)}")
-    for note in notes and [*notes, unchanged]:
+    for note in notes and [*notes, hint]:
         output.notify(options, f"note: {note}")
-    return FrameOptions(*size, frame.tiles, frame.seed), unchanged
+    return FrameOptions(*size, frame.tiles, frame.seed), hint
 
 
 def _resolve_size(
-    of_scene: Mapping[str, int], width: int | None, height: int | None, samples: int | None
+    settings: Mapping[str, int], width: int | None, height: int | None, samples: int | None
 ) -> tuple[int | None, int | None, int | None]:
     """Return the width, height and samples of the frame: the options, or else those of the scene.
 
     If only the width or the height is given, the other one keeps the proportions of the scene.
     """
-    own_width, own_height = of_scene.get("width"), of_scene.get("height")
-    if own_width and own_height and width and not height:
-        height = max(1, round(width * own_height / own_width))
-    elif own_width and own_height and height and not width:
-        width = max(1, round(height * own_width / own_height))
-    return width or own_width, height or own_height, samples or of_scene.get("samples")
+    scene_width, scene_height = settings.get("width"), settings.get("height")
+    if scene_width and scene_height and width and not height:
+        height = max(1, round(width * scene_height / scene_width))
+    elif scene_width and scene_height and height and not width:
+        width = max(1, round(height * scene_width / scene_height))
+    return width or scene_width, height or scene_height, samples or settings.get("samples")
 
 
 def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
@@ -201,32 +201,32 @@ async def _submit(
 
 
 async def _finish_render(
-    options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, began_s: float
+    options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, start_s: float
 ) -> dict[str, Any]:
     """Wait for the tiles, write the picture to `file`, and return the summary that ``-o json`` prints."""
-    again = f"run it again with --request-id {job.request_id}"
+    hint = f"run it again with --request-id {job.request_id}"
     try:
         # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
-        (tasks, fetched), _ = await asyncio.gather(
+        (tasks, tiles), _ = await asyncio.gather(
             _collect_tiles(options, client, job), asyncio.to_thread(image.load_mitsuba)
         )
-        whole = image.assemble(fetched)
-        await asyncio.to_thread(image.write_image, whole, file)
+        frame = image.assemble(tiles)
+        await asyncio.to_thread(image.write_image, frame, file)
     except asyncio.CancelledError:
         report_detached(options, (job.job_id,))
-        output.notify(options, f"to continue, {again}")
+        output.notify(options, f"to continue, {hint}")
         raise
     except OSError as error:
-        raise CliError(post_submit_error(error, job.job_id).message, again) from error
+        raise CliError(post_submit_error(error, job.job_id).message, hint) from error
     return {
         "output": str(file),
         "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),
         "job_id": job.job_id,
         "request_id": job.request_id,
-        "width": whole.width,
-        "height": whole.height,
-        "tiles": len(fetched),
-        "elapsed_ms": round((time.monotonic() - began_s) * 1000),
+        "width": frame.width,
+        "height": frame.height,
+        "tiles": len(tiles),
+        "elapsed_ms": round((time.monotonic() - start_s) * 1000),
         "rendered_again": sum(map(_was_lost, tasks)),
         "nodes": dict(sorted(Counter(task.attempts[-1].node for task in tasks if task.attempts).items())),
     }
@@ -259,9 +259,9 @@ async def _collect_tiles(
 
     def on_ended(task: Task) -> None:
         if task.state is not TaskState.SUCCEEDED:
-            because = f": {task.reason}" if task.reason else ""
+            reason = f": {task.reason}" if task.reason else ""
             raise TaskFailed(
-                f"tile {task.array_index} ({task.task_id}) {task.state}{because}",
+                f"tile {task.array_index} ({task.task_id}) {task.state}{reason}",
                 f"raftctl logs {task.task_id}",
             )
         fetches.create_task(fetch(task))
@@ -299,9 +299,9 @@ def _was_lost(task: Task) -> bool:
 
 def format_summary(summary: Mapping[str, Any]) -> str:
     """Return the line to print when the picture is complete."""
-    again = summary["rendered_again"]
+    rerendered = summary["rendered_again"]
     return (
         f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "
         f"{format_duration(summary['elapsed_ms'])} on {pluralize(len(summary['nodes']), 'node')}"
-        + (f"; {pluralize(again, 'tile')} rendered again after a node was lost" if again else "")
+        + (f"; {pluralize(rerendered, 'tile')} rendered again after a node was lost" if rerendered else "")
     )

@@ -18,30 +18,30 @@ _HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format",
 
 def find_differences(elements: Sequence[Element]) -> list[str]:
     """Return a line for each thing in a scene that tiles change or ignore."""
-    found = []
+    notes = []
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
-        found.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
+        notes.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
     if _has_spectra(elements):
-        found.append("tiles are rendered in RGB, so the spectra of the scene are reduced to three colours")
-    first, *others = (element for element in elements if element.tag == "sensor")
-    if others:
-        found.append(f"only the first of the {1 + len(others)} sensors is rendered")
-    found += _describe_overrides(first)
-    if any(one.tag == "integrator" and one.find("*[@name='timeout']") is not None for one in elements):
-        found.append("the timeout of the integrator is ignored")
-    return found
+        notes.append("tiles are rendered in RGB, so the spectra of the scene are reduced to three colours")
+    first, *rest = (element for element in elements if element.tag == "sensor")
+    if rest:
+        notes.append(f"only the first of the {1 + len(rest)} sensors is rendered")
+    notes += _describe_overrides(first)
+    if any(node.tag == "integrator" and node.find("*[@name='timeout']") is not None for node in elements):
+        notes.append("the timeout of the integrator is ignored")
+    return notes
 
 
 def _describe_overrides(sensor: Element) -> Iterator[str]:
     """Yield the differences of the film and the sampler. A scene that names none gets Mitsuba's defaults."""
-    for place, what, default, used in (
+    for xpath, label, default, override in (
         ("film", "film", "hdrfilm", "hdrfilm"),
         ("film/rfilter", "pixel filter", "gaussian", "box"),
         ("sampler", "sampler", "independent", "independent"),
     ):
-        element = sensor.find(place)
-        if (kind := default if element is None else element.get("type")) != used:
-            yield f"the {what} is {used} instead of {kind}"
+        element = sensor.find(xpath)
+        if (kind := default if element is None else element.get("type")) != override:
+            yield f"the {label} is {override} instead of {kind}"
     for tag in ("film", "sampler"):
         for setting in sensor.findall(f"{tag}/*"):
             name, value = setting.get("name", setting.tag), setting.get("value", "")
@@ -59,18 +59,18 @@ def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequen
     variant = "scalar_spectral" if _has_spectra(elements) else "scalar_rgb"
     if _find_types(elements, _POLARIZING_TYPES | {"stokes"}):
         variant = _POLARIZED_VARIANT
-    unknown = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
-    defined = (f"-D{name}={value}" for name, value in parameters.items())
-    words = ("raftctl", "run", "mitsuba", "-m", variant, *defined, str(scene))
-    return f"Mitsuba as a program renders the scene as it is{unknown}: {shlex.join(words)}"
+    caveat = "" if elements else f" (if it has spectra or polarization, use -m {_POLARIZED_VARIANT})"
+    defines = (f"-D{name}={value}" for name, value in parameters.items())
+    argv = ("raftctl", "run", "mitsuba", "-m", variant, *defines, str(scene))
+    return f"Mitsuba as a program renders the scene as it is{caveat}: {shlex.join(argv)}"
 
 
-def _find_types(elements: Sequence[Element], wanted: frozenset[str]) -> list[str]:
-    return sorted(wanted.intersection(element.get("type") for element in elements))
+def _find_types(elements: Sequence[Element], types: frozenset[str]) -> list[str]:
+    return sorted(types.intersection(element.get("type") for element in elements))
 
 
 def _has_spectra(elements: Sequence[Element]) -> bool:
     # A <spectrum> with one number is grey. Others have a file, or pairs such as 400:0.1.
     spectra = (element for element in elements if element.tag == "spectrum")
-    is_listed = any("filename" in one.attrib or ":" in one.get("value", "") for one in spectra)
-    return is_listed or bool(_find_types(elements, _SPECTRUM_TYPES))
+    is_tabulated = any("filename" in node.attrib or ":" in node.get("value", "") for node in spectra)
+    return is_tabulated or bool(_find_types(elements, _SPECTRUM_TYPES))

@@ -115,8 +115,8 @@ def assemble(tiles: Iterable[Tile]) -> Image:
             pixels[start : start + row_bytes] = tile.pixels[row * row_bytes : (row + 1) * row_bytes]
     missing = sorted(set(range(first.tile_count)) - placed)
     if missing:
-        shown = ", ".join(map(str, missing[:10])) + (", ..." if len(missing) > 10 else "")
-        raise TileError(f"{len(missing)} of {first.tile_count} tiles are missing: {shown}")
+        preview = ", ".join(map(str, missing[:10])) + (", ..." if len(missing) > 10 else "")
+        raise TileError(f"{len(missing)} of {first.tile_count} tiles are missing: {preview}")
     if area != first.frame_width * first.frame_height:
         raise TileError(f"the tiles cover {area} of {first.frame_width * first.frame_height} pixels")
     return Image(first.frame_width, first.frame_height, bytes(pixels))
@@ -127,7 +127,7 @@ def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
         raise TileError(
             f"a tile is incomplete: it has {len(data) - offset} bytes, but its header has {HEADER.size}"
         )
-    magic, version, *place, digest = HEADER.unpack_from(data, offset)
+    magic, version, *geometry, digest = HEADER.unpack_from(data, offset)
     if magic != MAGIC:
         raise TileError("this is not a tile: it does not begin with RAFTTILE")
     if version != FORMAT_VERSION:
@@ -135,7 +135,7 @@ def _read_at(data: bytes, offset: int) -> tuple[Tile, int]:
             f"the tile has format version {version}, but this version of raftctl reads version {FORMAT_VERSION}"
         )
     start = offset + HEADER.size
-    frame_width, frame_height, tile_count, number, x, y, width, height = place
+    frame_width, frame_height, tile_count, number, x, y, width, height = geometry
     end = start + width * height * PIXEL_BYTES
     if end > len(data):
         raise TileError(f"tile {number} is incomplete: {len(data) - start} of {end - start} bytes of pixels")
@@ -206,10 +206,10 @@ class FrameOptions:
 
 def parse_tiles(text: str) -> tuple[int, int]:
     """Read ``8x8``. Raises ValueError if the text is not of the form COLUMNSxROWS."""
-    found = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
-    if found is None:
+    match = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
+    if match is None:
         raise ValueError(f"tiles {text!r} is not of the form COLUMNSxROWS, for example 8x8")
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
 SUFFIXES: Final = (".png", ".exr")
@@ -231,7 +231,7 @@ def check_output(path: Path) -> None:
         raise ValueError(f"{path.parent}: there is no such directory")
 
 
-def write_image(picture: Image, path: Path) -> None:
+def write_image(image: Image, path: Path) -> None:
     """Write a picture as PNG or EXR, depending on the suffix. An existing file is replaced completely or not at all.
 
     Raises:
@@ -239,7 +239,7 @@ def write_image(picture: Image, path: Path) -> None:
         OSError: the file cannot be written.
     """
     check_output(path)
-    data = encode_png(picture) if path.suffix.lower() == ".png" else encode_exr(picture)
+    data = encode_png(image) if path.suffix.lower() == ".png" else encode_exr(image)
     with replacing(path) as file:
         file.write(data)
 
@@ -256,14 +256,14 @@ def assemble_file(tiles: Path, path: Path) -> None:
     write_image(assemble(read_tiles(read_file(tiles))), path)
 
 
-def encode_png(picture: Image) -> bytes:
+def encode_png(image: Image) -> bytes:
     """Return the picture as PNG: sRGB, 8 bits per channel."""
     mi = load_mitsuba()
-    pixels = _to_bitmap(picture).convert(mi.Bitmap.PixelFormat.RGB, mi.Struct.Type.UInt8, srgb_gamma=True)
+    pixels = _to_bitmap(image).convert(mi.Bitmap.PixelFormat.RGB, mi.Struct.Type.UInt8, srgb_gamma=True)
     return _encode(pixels, mi.Bitmap.FileFormat.PNG)
 
 
-def encode_exr(picture: Image) -> bytes:
+def encode_exr(image: Image) -> bytes:
     """Return the picture as OpenEXR: linear RGB, float32."""
     import drjit
 
@@ -272,22 +272,20 @@ def encode_exr(picture: Image) -> bytes:
     threads = drjit.thread_count()
     drjit.set_thread_count(2)
     try:
-        return _encode(_to_bitmap(picture), load_mitsuba().Bitmap.FileFormat.OpenEXR)
+        return _encode(_to_bitmap(image), load_mitsuba().Bitmap.FileFormat.OpenEXR)
     finally:
         drjit.set_thread_count(threads)
 
 
-def _to_bitmap(picture: Image) -> Any:
+def _to_bitmap(image: Image) -> Any:
     mi = load_mitsuba()
-    stride = picture.width * PIXEL_BYTES
-    if len(picture.pixels) != stride * picture.height:
-        raise TileError(
-            f"a picture of {picture.width}x{picture.height} cannot have {len(picture.pixels)} bytes"
-        )
-    rows = [picture.pixels[start : start + stride] for start in range(0, len(picture.pixels), stride)]
+    stride = image.width * PIXEL_BYTES
+    if len(image.pixels) != stride * image.height:
+        raise TileError(f"a picture of {image.width}x{image.height} cannot have {len(image.pixels)} bytes")
+    rows = [image.pixels[start : start + stride] for start in range(0, len(image.pixels), stride)]
     # PFM: three lines of text, then float32 rows from the bottom up.
     stream = mi.MemoryStream()
-    stream.write(f"PF\n{picture.width} {picture.height}\n-1.0\n".encode() + b"".join(reversed(rows)))
+    stream.write(f"PF\n{image.width} {image.height}\n-1.0\n".encode() + b"".join(reversed(rows)))
     stream.seek(0)
     return mi.Bitmap(stream, mi.Bitmap.FileFormat.PFM)
 

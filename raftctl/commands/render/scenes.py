@@ -68,16 +68,16 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
 def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
     """Replace the values of the ``<default>`` elements with these names."""
     for name, value in parameters.items():
-        found = [one for one in tree.iter("default") if one.get("name") == name]
-        if not found:
+        defaults = [node for node in tree.iter("default") if node.get("name") == name]
+        if not defaults:
             raise BundleError(
                 f'{document}: has no parameter {name}; it needs <default name="{name}" value="..."/>'
             )
-        for element in found:
+        for element in defaults:
             element.set("value", value)
 
 
-def read_bundle(packed: bytes) -> list[ET.Element]:
+def read_bundle(data: bytes) -> list[ET.Element]:
     """Check a bundle as a node does, and return the elements of its scene, with the values of their parameters.
 
     Raises:
@@ -86,7 +86,7 @@ def read_bundle(packed: bytes) -> list[ET.Element]:
     elements = []
     with tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
         try:
-            elements = bundle.read_scene(bundle.unpack(io.BytesIO(packed), Path(scratch, "scene")))
+            elements = bundle.read_scene(bundle.unpack(io.BytesIO(data), Path(scratch, "scene")))
             bundle.check_scene(elements)
         except InvalidRequest as error:
             raise BundleError(error.message + (error.try_ and f" ({error.try_})"), elements) from None
@@ -96,22 +96,22 @@ def read_bundle(packed: bytes) -> list[ET.Element]:
 def read_frame_settings(elements: Sequence[ET.Element]) -> dict[str, int]:
     """Return the ``width``, ``height`` and ``samples`` of the first camera of a scene, as far as it sets them."""
     sensor = next(element for element in elements if element.tag == "sensor")
-    places = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
-    places["samples"] = "sampler/*[@name='sample_count']"
-    found = {}
-    for name, place in places.items():
-        element = sensor.find(place)
+    xpaths = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
+    xpaths["samples"] = "sampler/*[@name='sample_count']"
+    settings = {}
+    for name, xpath in xpaths.items():
+        element = sensor.find(xpath)
         value = "" if element is None else element.get("value", "")
         if value.isdecimal() and len(value) < 20 and int(value):
-            found[name] = int(value)
-    return found
+            settings[name] = int(value)
+    return settings
 
 
 def _pack_document(
     document: Path,
     root: Path,
     files: dict[str, bytes],
-    included: dict[Path, bytes],
+    include_cache: dict[Path, bytes],
     depth: int,
     parameters: Mapping[str, str] = _NO_PARAMETERS,
 ) -> bytes:
@@ -145,8 +145,8 @@ def _pack_document(
         source = _resolve_file(element.get(attribute, ""), document, root)
         if element.tag != "include":
             content = read_file(source, max_bytes=MAX_UNPACKED_BYTES)
-        elif not (content := included.get(source, b"")):
-            content = included[source] = _pack_document(source, root, files, included, depth + 1)
+        elif not (content := include_cache.get(source, b"")):
+            content = include_cache[source] = _pack_document(source, root, files, include_cache, depth + 1)
         name = _archive_name(source, content)
         if Path(name).suffix.casefold() not in DATA_SUFFIXES:
             raise BundleError(

@@ -37,7 +37,7 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         raise UsageError(
             "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
         )
-    texts = (
+    templates = (
         *args,
         *(task_options.inputs or ()),
         *(task_options.outputs or ()),
@@ -52,14 +52,16 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
             "--null is only for --each-line", "find . -print0 | raftctl run -0 --each-line - ..."
         )
     for text in task_options.each or ():
-        name, found = parse_each(text)
+        name, each_values = parse_each(text)
         if name in values:
             raise UsageError(f"--each {name} is there twice", f"--each {name}=A,B,C")
-        values[name] = found
+        values[name] = each_values
     table: dict[str, Sequence[str]] = {}
     header: tuple[str, ...] = ()
     if task_options.each_row is not None:
-        header, table = read_table(options, task_options.each_row, (*texts, task_options.into), tuple(values))
+        header, table = read_table(
+            options, task_options.each_row, (*templates, task_options.into), tuple(values)
+        )
     values = table | values
     if values and task_options.array is not None:
         raise UsageError(
@@ -67,9 +69,9 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         )
     if values or task_options.array is not None:
         if not task_options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
-            validate_braces((*texts, task_options.into), (*header, *values))
-        _check_placeholders(task_options, texts, tuple(values), table)
-    if values and "" not in values and any("{}" in word for word in args):  # as in `find {dir} -exec rm {} +`
+            validate_braces((*templates, task_options.into), (*header, *values))
+        _check_placeholders(task_options, templates, tuple(values), table)
+    if values and "" not in values and any("{}" in arg for arg in args):  # as in `find {dir} -exec rm {} +`
         output.notify(
             options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}"
         )
@@ -87,36 +89,36 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
     ``1..10`` stands for the numbers from 1 to 10, and ``001..100`` for numbers of three digits. A value that contains a
     comma is in double quotes, as in CSV. A pattern such as ``*.bam`` stands for files, unless it is in double quotes.
     """
-    name, equals, listed = text.partition("=")
+    name, equals, raw_values = text.partition("=")
     if not equals or not re.fullmatch(_NAME_PATTERN, name):
         raise UsageError(f"--each {text!r} is not of the form NAME=A,B,C", "--each lr=0.1,0.01")
-    if not listed:
+    if not raw_values:
         raise UsageError(f"--each {text} has no values", f"--each {name}=A,B,C")
     try:
-        [values] = csv.reader([listed], strict=True)
+        [values] = csv.reader([raw_values], strict=True)
     except csv.Error as error:
         raise UsageError(
             f"--each {text}: {error}",
             f"""a value with a comma is in double quotes: --each '{name}="A,B",C'""",
         ) from None
-    quoted = {found[1:-1].replace('""', '"') for found in re.findall(r'"(?:[^"]|"")*"', listed)}
+    quoted = {field[1:-1].replace('""', '"') for field in re.findall(r'"(?:[^"]|"")*"', raw_values)}
     return name, [
-        one
+        item
         for value in values
-        for one in (value not in quoted and _expand_glob(name, value)) or _expand_range(value)
+        for item in (value not in quoted and _expand_glob(name, value)) or _expand_range(value)
     ]
 
 
 def _expand_glob(name: str, pattern: str) -> list[str]:
     """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
     is_pattern = glob.has_magic(pattern) and "\0" not in pattern
-    found = glob_paths(os.path.expanduser(pattern)) if is_pattern else []
-    if "*" in pattern and not found:
+    paths = glob_paths(os.path.expanduser(pattern)) if is_pattern else []
+    if "*" in pattern and not paths:
         raise UsageError(
             f"--each {name}: no file matches {pattern!r}",
             f"""if you mean the text itself, put it in double quotes: --each '{name}="{pattern}"'""",
         )
-    return [f"./{name}" if name[0] == "-" else name for name in found]  # a file must not become an option
+    return [f"./{name}" if name[0] == "-" else name for name in paths]  # a file must not become an option
 
 
 def _expand_range(value: str) -> Iterable[str]:
@@ -129,7 +131,7 @@ def _expand_range(value: str) -> Iterable[str]:
         raise UsageError(
             f"{value} must be 1 to {_MAX_RANGE_SIZE} numbers in ascending order", "--each n=1..10"
         )
-    padded = any(len(end) > 1 and end.startswith("0") for end in match.groups())
+    padded = any(len(bound) > 1 and bound.startswith("0") for bound in match.groups())
     width = len(match[2]) if padded else 0
     return [f"{number:0{width}}" for number in range(first, last + 1)]
 
@@ -160,24 +162,30 @@ def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
 
 
 def _check_placeholders(
-    options: TaskOptions, texts: Sequence[str], names: tuple[str, ...], columns: Collection[str]
+    task_options: TaskOptions, templates: Sequence[str], names: tuple[str, ...], columns: Collection[str]
 ) -> None:
     """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used.
 
     Args:
         columns: the names that come from a table. The command need not use all of them.
     """
-    elsewhere = {"--env": options.env, "--cwd": [options.cwd or ""], "--stdin": [options.stdin or ""]}
-    for option, given in elsewhere.items():
-        if place := next(iter(find_placeholders(given or (), names)), None):
+    verbatim_options = {
+        "--env": task_options.env,
+        "--cwd": [task_options.cwd or ""],
+        "--stdin": [task_options.stdin or ""],
+    }
+    for option, values in verbatim_options.items():
+        if placeholder := next(iter(find_placeholders(values or (), names)), None):
             raise UsageError(
-                f"{place} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
-                f"env NAME={place} PROGRAM ..." if option == "--env" else f"sh -c '... {place} ...'",
+                f"{placeholder} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
+                f"env NAME={placeholder} PROGRAM ..."
+                if option == "--env"
+                else f"sh -c '... {placeholder} ...'",
             )
-    used = {name for name, _ in find_placeholders(texts, names).values()}
-    if used.intersection(columns):
-        used.update(columns)
-    if unused := [f"{{{name}}}" for name in names if name not in used]:
+    used_names = {name for name, _ in find_placeholders(templates, names).values()}
+    if used_names.intersection(columns):
+        used_names.update(columns)
+    if unused := [f"{{{name}}}" for name in names if name not in used_names]:
         raise UsageError(
             f"{unused[0]} is not in the command, so all tasks would do the same",
             f"write {unused[0]} where the value belongs",

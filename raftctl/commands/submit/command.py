@@ -50,51 +50,53 @@ class SubmitCommand(TaskCommand):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        words, flags = list(args), list_options(self)  # the parser empties `args`
+        argv, flags = list(args), list_options(self)  # the parser empties `args`
         try:
-            left = super().parse_args(ctx, args)
+            extra_args = super().parse_args(ctx, args)
         except Exception as error:
             # Only NoSuchOption has this attribute. Typer does not export the class.
             if hasattr(error, "possibilities"):
-                unknown = getattr(error, "option_name", "")
-                meant = insert_separator(words, flags)
-                if close := get_close_matches(unknown, flags, n=1, cutoff=0.8):
-                    meant = [re.sub(rf"^{re.escape(unknown)}(?==|$)", close[0], word) for word in words]
-                _raise_if_corrected(resolve_options(ctx), f"no such option: {unknown}", words, meant)
+                bad_option = getattr(error, "option_name", "")
+                corrected = insert_separator(argv, flags)
+                if matches := get_close_matches(bad_option, flags, n=1, cutoff=0.8):
+                    corrected = [re.sub(rf"^{re.escape(bad_option)}(?==|$)", matches[0], arg) for arg in argv]
+                _raise_if_corrected(resolve_options(ctx), f"no such option: {bad_option}", argv, corrected)
             raise
         # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
         options = resolve_options(ctx)
         if (
-            "shell" in words
-            and "-c" in words[words.index("shell") :]
+            "shell" in argv
+            and "-c" in argv[argv.index("shell") :]
             and options.cluster not in (None, *cluster_names())
         ):
             message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
             del flags["-c"]
             options.cluster = None  # otherwise, `-c` would be added to the suggestion
-            _raise_if_corrected(options, message, words, insert_separator(words, flags))
+            _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)
-        return left
+        return extra_args
 
     def _check_file_conflicts(self, ctx: Any) -> None:
         """Raise UsageError for an option that ``--file`` would ignore: the file describes the tasks completely."""
         for parameter in self.params:
             name = parameter.name or ""
-            is_used = name not in ctx.params or name in ("file", "wait", "request_id")
-            if not is_used and ctx.get_parameter_source(name).name == "COMMANDLINE":
-                typed = name.upper() if name in ("kind", "args") else parameter.opts[0]
-                raise UsageError(f"{typed} has no effect with --file", "write it into the file")
+            is_allowed = name not in ctx.params or name in ("file", "wait", "request_id")
+            if not is_allowed and ctx.get_parameter_source(name).name == "COMMANDLINE":
+                label = name.upper() if name in ("kind", "args") else parameter.opts[0]
+                raise UsageError(f"{label} has no effect with --file", "write it into the file")
 
 
-def _raise_if_corrected(options: GlobalOptions, message: str, typed: list[str], meant: list[str]) -> None:
+def _raise_if_corrected(
+    options: GlobalOptions, message: str, original: list[str], corrected: list[str]
+) -> None:
     """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
-    if meant != typed:
-        words = [*options.argv[: -len(typed)], *meant]
-        kind = meant[meant.index("--") - 1] if "--" in meant else ""
+    if corrected != original:
+        argv = [*options.argv[: -len(original)], *corrected]
+        kind = corrected[corrected.index("--") - 1] if "--" in corrected else ""
         if kind.endswith(".py") or "/" in kind:  # a program in the place of the kind
-            raise UsageError(message, suggest_run(words)) from None
-        raise UsageError(message, (kind == "shell" and suggest_run(words)) or format_command(words)) from None
+            raise UsageError(message, suggest_run(argv)) from None
+        raise UsageError(message, (kind == "shell" and suggest_run(argv)) or format_command(argv)) from None
 
 
 @app.command(cls=SubmitCommand)
@@ -151,20 +153,20 @@ async def _submit_file(
     `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
     If the user repeats the command with this ``--request-id``, no task is submitted twice.
     """
-    found = await load_submissions(path, DependencyResolver(options, client), options.explicit_timeout_s)
+    parsed = await load_submissions(path, DependencyResolver(options, client), options.explicit_timeout_s)
     add_defaults = UserDefaults(options, client).apply
-    work: Workload
-    if isinstance(found, Graph):
-        tasks = tuple(replace(one, submission=add_defaults(one.submission)) for one in found.tasks)
-        work = replace(found, tasks=tasks, request_id=found.request_id or request_id)
+    workload: Workload
+    if isinstance(parsed, Graph):
+        tasks = tuple(replace(task, submission=add_defaults(task.submission)) for task in parsed.tasks)
+        workload = replace(parsed, tasks=tasks, request_id=parsed.request_id or request_id)
     else:
-        names = (
-            [request_id] if len(found) == 1 else [f"{request_id}-{number}" for number in range(len(found))]
+        default_ids = (
+            [request_id] if len(parsed) == 1 else [f"{request_id}-{index}" for index in range(len(parsed))]
         )
-        work = [
-            replace(add_defaults(one), request_id=one.request_id or name)
-            for one, name in zip(found, names, strict=True)
+        workload = [
+            replace(add_defaults(task), request_id=task.request_id or default_id)
+            for task, default_id in zip(parsed, default_ids, strict=True)
         ]
-        if wait and len(work) == 1:
-            [work] = work
-    await (submit_and_wait if wait else submit_detached)(options, client, work, request_id)
+        if wait and len(workload) == 1:
+            [workload] = workload
+    await (submit_and_wait if wait else submit_detached)(options, client, workload, request_id)

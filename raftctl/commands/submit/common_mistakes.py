@@ -29,11 +29,11 @@ _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 
 def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
     """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
-    number = options.cluster
-    if number is not None and number.isdecimal() and number not in cluster_names():
+    cluster = options.cluster
+    if cluster is not None and cluster.isdecimal() and cluster not in cluster_names():
         options.cluster = None  # otherwise, `-c` would be added to the suggestion
         raise UsageError(
-            f"-c names a cluster, and there is no cluster {number!r}",
+            f"-c names a cluster, and there is no cluster {cluster!r}",
             find_equivalent(["run", "--cpus-per-task"]),
         )
     program = args[0] if kind == "shell" and args else kind
@@ -47,10 +47,10 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
         raise UsageError(
             "a python task calls a function, and does not run a script", suggest_run(options.argv)
         )
-    for word in args:
-        if "/fd/" in word and (found := re.search(_FD_PATH_PATTERN, word)) and os.path.exists(found[1]):
+    for arg in args:
+        if "/fd/" in arg and (match := re.search(_FD_PATH_PATTERN, arg)) and os.path.exists(match[1]):
             raise UsageError(
-                f"a task cannot open {found[1]}, which this shell has made for <(...) or >(...)",
+                f"a task cannot open {match[1]}, which this shell has made for <(...) or >(...)",
                 "put the whole command line in quotes: raftctl run 'diff <(sort a) <(sort b)'",
             )
 
@@ -70,17 +70,17 @@ def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
             notify(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
 
 
-def warn_literal_placeholder(options: GlobalOptions, program: Sequence[str]) -> None:
+def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
-    if "{}" in program and os.path.basename(program[0]) not in _PLACEHOLDER_PROGRAMS:
-        meant = find_equivalent(["parallel"])
-        notify(options, f"note: {{}} is an argument of the program here; to run it for each value: {meant}")
+    if "{}" in argv and os.path.basename(argv[0]) not in _PLACEHOLDER_PROGRAMS:
+        example = find_equivalent(["parallel"])
+        notify(options, f"note: {{}} is an argument of the program here; to run it for each value: {example}")
 
 
-def warn_interactive(options: GlobalOptions, program: Sequence[str]) -> None:
+def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Print a note if a program without input reads commands from a terminal: it ends at once."""
-    if len(program) == 1 and os.path.basename(program[0]) in _INTERACTIVE_PROGRAMS:
-        notify(options, f"note: {program[0]} gets no input, because tasks have no terminal")
+    if len(argv) == 1 and os.path.basename(argv[0]) in _INTERACTIVE_PROGRAMS:
+        notify(options, f"note: {argv[0]} gets no input, because tasks have no terminal")
 
 
 def _is_file(stream: TextIO) -> bool:

@@ -17,7 +17,7 @@ _MAX_STORED_COLUMNS = 16
 
 
 def read_table(
-    options: GlobalOptions, path: str, texts: Sequence[str], others: tuple[str, ...]
+    options: GlobalOptions, path: str, templates: Sequence[str], other_names: tuple[str, ...]
 ) -> tuple[tuple[str, ...], dict[str, Sequence[str]]]:
     """Return all column names of a CSV or TSV file, and the columns that tasks keep. Skip unnamed columns.
 
@@ -28,42 +28,48 @@ def read_table(
     Raises:
         UsageError: the table is malformed, or lacks a column or a cell that the texts need.
     """
-    file = "standard input" if path == "-" else path
+    source = "standard input" if path == "-" else path
     rows = _parse_rows(
-        read_input(path, options.explicit_timeout_s).decode("utf-8-sig", "surrogateescape"), file
+        read_input(path, options.explicit_timeout_s).decode("utf-8-sig", "surrogateescape"), source
     )
     if not rows:
-        raise UsageError(f"--each-row: {file} is empty")
-    first = min(rows)
-    header = _parse_header([cell.strip() for cell in rows.pop(first)])
+        raise UsageError(f"--each-row: {source} is empty")
+    header_line = min(rows)
+    header = _parse_header([cell.strip() for cell in rows.pop(header_line)])
     names = tuple(name for name in header if name is not None)
-    used = {name for name, _ in find_placeholders(texts, (*names, *others)).values() if name in names}
+    used_names = {
+        name for name, _ in find_placeholders(templates, (*names, *other_names)).values() if name in names
+    }
     # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
-    if all(map(str.isdecimal, used)):
+    if all(map(str.isdecimal, used_names)):
         raise UsageError(
-            f"{file} has no column that the command uses; "
-            f"its header, line {first}, names {', '.join(map(repr, names))}",
+            f"{source} has no column that the command uses; "
+            f"its header, line {header_line}, names {', '.join(map(repr, names))}",
             "begin the table with a line of names, and write {NAME} in the command",
         )
-    if twice := [name for name in names if (*names, *others).count(name) > 1]:
-        raise UsageError(f"{file}, line {first}: the name {twice[0]} is there twice, or also in --each")
+    if duplicates := [name for name in names if (*names, *other_names).count(name) > 1]:
+        raise UsageError(
+            f"{source}, line {header_line}: the name {duplicates[0]} is there twice, or also in --each"
+        )
     if not rows:
-        raise UsageError(f"{file} has no rows after its header")
-    for number, cells in rows.items():
+        raise UsageError(f"{source} has no rows after its header")
+    for lineno, cells in rows.items():
         if len(cells) != len(header):
-            found = pluralize(len(cells), "cell")
-            raise UsageError(f"{file}, line {number} has {found}, but the header has {len(header)}")
-        if empty := [name for name, cell in zip(header, cells, strict=True) if name in used and not cell]:
-            raise UsageError(f"{file}, line {number}: the cell of {empty[0]} is empty")
+            cell_count = pluralize(len(cells), "cell")
+            raise UsageError(f"{source}, line {lineno} has {cell_count}, but the header has {len(header)}")
+        if empty := [
+            name for name, cell in zip(header, cells, strict=True) if name in used_names and not cell
+        ]:
+            raise UsageError(f"{source}, line {lineno}: the cell of {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
     # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
-    listed = views.data.CSV_COLUMNS
-    own = header[len(listed) :] if header[:3] == list(listed[:3]) else header
-    kept = used.union(
-        valid if len(names) <= _MAX_STORED_COLUMNS else [name for name in valid if name in own][:1]
+    builtin = views.data.CSV_COLUMNS
+    custom = header[len(builtin) :] if header[:3] == list(builtin[:3]) else header
+    stored = used_names.union(
+        valid if len(names) <= _MAX_STORED_COLUMNS else [name for name in valid if name in custom][:1]
     )
-    places = {name: header.index(name) for name in names if name in kept}
-    return names, {name: [cells[at] for cells in rows.values()] for name, at in places.items()}
+    positions = {name: header.index(name) for name in names if name in stored}
+    return names, {name: [cells[column] for cells in rows.values()] for name, column in positions.items()}
 
 
 def _parse_header(header: Sequence[str]) -> list[str | None]:
@@ -78,26 +84,28 @@ def _parse_header(header: Sequence[str]) -> list[str | None]:
 def _detect_delimiter(text: str) -> str:
     """Return what separates the cells. Spreadsheets in Europe write semicolons, and do not put commas in quotes."""
     header, *rows = re.findall(r"[^\r\n]+", re.sub(r'"[^"]*"', "x", text)) or [""]
-    found = [one for one in "\t;," if one in header]
-    return max(found, key=lambda one: sum(one in row for row in rows), default=",")
+    candidates = [char for char in "\t;," if char in header]
+    return max(candidates, key=lambda char: sum(char in row for row in rows), default=",")
 
 
-def _parse_rows(text: str, file: str) -> dict[int, list[str]]:
+def _parse_rows(text: str, source: str) -> dict[int, list[str]]:
     """Return the rows by the number of their first line, without those that have only empty cells."""
-    if named := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
-        text = text[named.end() :]
-    delimiter = named[1] if named else _detect_delimiter(text)
+    if directive := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
+        text = text[directive.end() :]
+    delimiter = directive[1] if directive else _detect_delimiter(text)
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
     )
-    rows, number = {}, 1
+    rows, lineno = {}, 1
     try:
         for cells in reader:
             if any("\0" in cell for cell in cells):
-                raise UsageError(f"{file}, line {number} contains a zero byte", "save the table as UTF-8")
+                raise UsageError(f"{source}, line {lineno} contains a zero byte", "save the table as UTF-8")
             if any(cells):
-                rows[number] = cells
-            number = reader.line_num + 1
+                rows[lineno] = cells
+            lineno = reader.line_num + 1
     except csv.Error as error:
-        raise UsageError(f"{file}, line {number}: {error}", 'within double quotes, write "" for "') from None
+        raise UsageError(
+            f"{source}, line {lineno}: {error}", 'within double quotes, write "" for "'
+        ) from None
     return rows

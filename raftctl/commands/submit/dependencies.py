@@ -24,7 +24,7 @@ class DependencyResolver:
         self._client = client
         self._cache: dict[tuple[str, bool], list[selectors.Resolution]] = {}
 
-    async def resolve(self, texts: Iterable[str], each: Iterable[str] = ()) -> tuple[Dependency, ...]:
+    async def resolve(self, after: Iterable[str], after_each: Iterable[str] = ()) -> tuple[Dependency, ...]:
         """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
 
         Args:
@@ -35,20 +35,21 @@ class DependencyResolver:
         """
         parts = [
             split_condition(part)
-            for text in texts
+            for text in after
             for part in re.split(r"(?<=:ok),|(?<=:any),|(?<=:failed),", text)
         ]
-        parts += [(word, Condition.EACH) for word in each]
-        found = []
-        for word, condition in parts:
+        parts += [(selector, Condition.EACH) for selector in after_each]
+        dependencies = []
+        for selector, condition in parts:
             # With several, ``:failed`` would need all of them to fail, so an alarm would miss a failure.
             only_newest = condition in (Condition.EACH, Condition.FAILED)
-            for meant in await self._lookup(word, only_newest=only_newest):
-                ids = [meant.newest] if only_newest else meant.ids
-                found += [
-                    Dependency(one, Condition.ANY if one in meant.ignored else condition) for one in ids
+            for resolution in await self._lookup(selector, only_newest=only_newest):
+                ids = [resolution.newest] if only_newest else resolution.ids
+                dependencies += [
+                    Dependency(ident, Condition.ANY if ident in resolution.ignored else condition)
+                    for ident in ids
                 ]
-        return tuple(found)
+        return tuple(dependencies)
 
     async def resolve_inputs(self, text: str) -> list[str]:
         """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
@@ -57,26 +58,29 @@ class DependencyResolver:
             UnknownName: no task or job has such a name.
         """
         # A name can contain colons, too. So try the text before each colon, and the whole text.
-        first, *others = [found.start() for found in re.finditer(r":|\Z", text)]
-        for end in (first, *others):
+        first, *rest = [match.start() for match in re.finditer(r":|\Z", text)]
+        for end in (first, *rest):
             with contextlib.suppress(UnknownName):
-                return [one.newest + text[end:] for one in await self._lookup(text[:end], only_newest=True)]
+                return [
+                    target.newest + text[end:] for target in await self._lookup(text[:end], only_newest=True)
+                ]
         raise selectors.unknown_name_error(text[:first])
 
-    async def _lookup(self, word: str, *, only_newest: bool) -> list[selectors.Resolution]:
-        if (key := (word, only_newest)) not in self._cache:
-            self._cache[key] = await selectors.resolve(self._client, [word])
+    async def _lookup(self, selector: str, *, only_newest: bool) -> list[selectors.Resolution]:
+        if (key := (selector, only_newest)) not in self._cache:
+            self._cache[key] = await selectors.resolve(self._client, [selector])
             warn_ambiguous(self._options, self._cache[key], only_newest=only_newest)
         return self._cache[key]
 
 
 def split_condition(text: str) -> tuple[str, Condition]:
     """Separate ``:ok``, ``:any`` or ``:failed`` from the tasks that a dependency names."""
-    word, colon, condition = text.rpartition(":")
+    selector, colon, condition = text.rpartition(":")
     if colon and condition in ("ok", "any", "failed"):
-        return word, Condition(condition)
-    if re.fullmatch(r"[tj]\d+|last", word):  # otherwise, the colon can be part of a name
+        return selector, Condition(condition)
+    if re.fullmatch(r"[tj]\d+|last", selector):  # otherwise, the colon can be part of a name
         raise UsageError(
-            f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}", f"{word}:any"
+            f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}",
+            f"{selector}:any",
         )
     return text, Condition.OK

@@ -54,7 +54,7 @@ _MAX_LISTED_FILES = 5
 async def attach_files(
     options: GlobalOptions,
     client: AsyncClient,
-    earlier: DependencyResolver,
+    resolver: DependencyResolver,
     submission: Submission,
     task_options: TaskOptions,
 ) -> Submission:
@@ -65,17 +65,17 @@ async def attach_files(
         InvalidRequest: the task cannot run in the directory that the user has chosen.
     """
     _check_file_options(submission, task_options)
-    local, returned = await _split_inputs(earlier, task_options.inputs or ())
-    submission = replace(submission, inputs=tuple(returned))
-    names = resolve_inputs(local, submission.array)
-    sent = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
-    submission = replace(UserDefaults(options, client).apply(replace(submission, files=sent)), files={})
+    local_paths, upstream = await _split_inputs(resolver, task_options.inputs or ())
+    submission = replace(submission, inputs=tuple(upstream))
+    names = resolve_inputs(local_paths, submission.array)
+    uploads = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
+    submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
-        directory = client._surroundings.resolve_cwd(replace(submission, files=sent))
+        directory = client._surroundings.resolve_cwd(replace(submission, files=uploads))
         _check_log_files(submission, directory, is_local=client._surroundings.is_local)
         _warn_shared_redirect(options, submission, directory)
         if not directory and task_options.project is None:
-            patterns = [text.partition(":")[2] or "*" for text in returned]
+            patterns = [text.partition(":")[2] or "*" for text in upstream]
             _check_program(options, submission.args, [*names, *patterns])
     _warn_special_files(options, names)
     if not task_options.upload_files:
@@ -90,30 +90,30 @@ async def attach_files(
                 submission = replace(submission, payload=stdin)
     if task_options.project is not None:
         files |= await client.upload_project(task_options.project)
-    if local:
-        files |= await client.upload_files(*local, array=submission.array)
+    if local_paths:
+        files |= await client.upload_files(*local_paths, array=submission.array)
     return replace(submission, files=files)
 
 
-def _check_file_options(submission: Submission, options: TaskOptions) -> None:
-    if options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
+def _check_file_options(submission: Submission, task_options: TaskOptions) -> None:
+    if task_options.inputs and os.path.exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
             f"{submission.kind} is a file, not a kind of task; --in takes one file, or a pattern in quotes",
             "--in '*.csv', with quotes",
         )
     for pattern in chain.from_iterable(_expand_template(text, submission) for text in submission.outputs):
         check_pattern(pattern)
-    if options.stdin and options.stdin != "-":
-        Path(options.stdin).stat()  # raises if it is missing
+    if task_options.stdin and task_options.stdin != "-":
+        Path(task_options.stdin).stat()  # raises if it is missing
     for option, path in (
-        ("--into", options.into),
-        ("--stdout", options.stdout),
-        ("--stderr", options.stderr),
+        ("--into", task_options.into),
+        ("--stdout", task_options.stdout),
+        ("--stderr", task_options.stderr),
     ):
         reject_path_traversal(option, path, submission.array)
-    if options.into:
-        _check_writable("--into", _expand_template(options.into, submission))
-    if options.project is not None and submission.kind != "shell":
+    if task_options.into:
+        _check_writable("--into", _expand_template(task_options.into, submission))
+    if task_options.project is not None and submission.kind != "shell":
         raise UsageError(f"--project is for programs, not for {submission.kind} tasks", "leave out --project")
 
 
@@ -128,10 +128,10 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
     for option, name in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
         if not name or name == os.devnull:
             continue
-        for position, given in enumerate(_expand_template(name, submission)):
-            path = os.path.join(directory, given)
-            if given in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
-                raise UsageError(f"{option} {sanitize(given)} is not a file", f"{option} 'logs/{{}}.log'")
+        for position, filename in enumerate(_expand_template(name, submission)):
+            path = os.path.join(directory, filename)
+            if filename in _STREAMS or path.endswith("/") or (is_local and os.path.isdir(path)):
+                raise UsageError(f"{option} {sanitize(filename)} is not a file", f"{option} 'logs/{{}}.log'")
             if not os.path.isabs(path):
                 raise UsageError(
                     f"{option} {name} would be lost: the task runs in a directory that is deleted afterwards",
@@ -139,7 +139,8 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
                 )
             if writers.setdefault(os.path.normpath(path), position) != position:
                 raise UsageError(
-                    f"{option}: several tasks would write to {sanitize(given)}", f"{option} 'logs/{{}}.log'"
+                    f"{option}: several tasks would write to {sanitize(filename)}",
+                    f"{option} 'logs/{{}}.log'",
                 )
         if is_local:
             _check_writable(option, map(os.path.dirname, writers))
@@ -147,29 +148,29 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
 
 def _warn_shared_redirect(options: GlobalOptions, submission: Submission, directory: str) -> None:
     """Print a note if a ``>`` with a placeholder gives several tasks the same file. See `_check_log_files`."""
-    shell = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
-    if shell is None or submission.array is None:
+    match = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
+    if match is None or submission.array is None:
         return
-    line = re.split(r"\bcd [^;&\n]*\{", shell[1])[0]  # after `cd {dir}`, equal names can be different files
+    line = re.split(r"\bcd [^;&\n]*\{", match[1])[0]  # after `cd {dir}`, equal names can be different files
     writers: dict[str, int] = {}
-    for word in re.findall(_REDIRECTION, line):
-        target = os.path.expandvars(re.sub(r"""['"\\]""", "", word))
+    for token in re.findall(_REDIRECTION, line):
+        target = os.path.expandvars(re.sub(r"""['"\\]""", "", token))
         if "$" in target or not find_placeholders([target], submission.array.names):
             continue
-        for position, given in enumerate(_expand_template(target, submission)):
-            path = os.path.normpath(os.path.join(directory, given))
+        for position, filename in enumerate(_expand_template(target, submission)):
+            path = os.path.normpath(os.path.join(directory, filename))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
-                text = f"several tasks write {sanitize(given)} with >, and overwrite each other"
+                text = f"several tasks write {sanitize(filename)} with >, and overwrite each other"
                 output.notify(options, f"note: {text}; add a value that differs to the name of the file")
                 return
 
 
-def _expand_template(text: str, submission: Submission) -> list[str]:
+def _expand_template(template: str, submission: Submission) -> list[str]:
     """Return a text with the values of each task. Stop after 100,000 tasks, to keep the checks quick."""
     if (array := submission.array) is None:
-        return [text]
+        return [template]
     indexes = map(array.index_at, range(min(array.size, 100_000)))
-    return [fill(text, index, array.values_at(index)) for index in indexes]
+    return [fill(template, index, array.values_at(index)) for index in indexes]
 
 
 def _check_writable(option: str, directories: Iterable[str]) -> None:
@@ -193,21 +194,21 @@ def _is_local(text: str) -> bool:
     return bool(os.path.lexists(text) or _PATH_LIKE.fullmatch(text) or glob.glob(text))
 
 
-async def _split_inputs(earlier: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
+async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
     """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``map:*.csv``."""
-    local: list[str] = []
-    returned: list[str] = []
+    local_paths: list[str] = []
+    upstream: list[str] = []
     for text in inputs:
         if _is_local(text):
-            local.append(text)
+            local_paths.append(text)
             continue
         try:
-            returned += await earlier.resolve_inputs(text)
+            upstream += await resolver.resolve_inputs(text)
         except UnknownName:
             if ":" in text and "{" not in text:
                 raise
-            local.append(text)  # a missing file, or one for each task of an array
-    return local, returned
+            local_paths.append(text)  # a missing file, or one for each task of an array
+    return local_paths, upstream
 
 
 @contextmanager
@@ -221,27 +222,27 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     if name != "-" and path.is_file() and path.stat().st_size > INLINE_BYTES:
         yield path
         return
-    what = "standard input" if name == "-" else sanitize(name)
+    label = "standard input" if name == "-" else sanitize(name)
     # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
-    text = f"waiting for the end of {what}; if the program needs none: </dev/null"
+    text = f"waiting for the end of {label}; if the program needs none: </dev/null"
     notice = Timer(_STDIN_NOTICE_DELAY_S, output.notify, (options, text))
     with ExitStack() as cleanup:
         try:
             notice.start()
             with interrupts.interruptible(), attach_filename(path):
                 stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
-                source = iter_chunks(stream, options.explicit_timeout_s)
-                payload, copy = read_prefix(source, INLINE_BYTES), None
+                chunks = iter_chunks(stream, options.explicit_timeout_s)
+                payload, spool = read_prefix(chunks, INLINE_BYTES), None
                 if len(payload) > INLINE_BYTES:
-                    copy = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
+                    spool = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
                     is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
-                    _copy_stream(chain([payload], source), copy, what, is_device=is_device)
+                    _copy_stream(chain([payload], chunks), spool, label, is_device=is_device)
         finally:
             notice.cancel()
-        yield payload if copy is None else Path(copy.name)
+        yield payload if spool is None else Path(spool.name)
 
 
-def _copy_stream(source: Iterable[bytes], target: IO[bytes], what: str, *, is_device: bool) -> None:
+def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_device: bool) -> None:
     """Copy a stream. One without an end, such as ``/dev/zero`` or the output of ``yes``, must not fill the disk.
 
     Raises:
@@ -250,10 +251,12 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], what: str, *, is_de
     for data in source:
         target.write(data)
         if is_device and target.tell() > MAX_STREAM_BYTES:
-            raise UsageError(f"{what} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
+            raise UsageError(
+                f"{label} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first"
+            )
         if shutil.disk_usage(target.name).free < MIN_FREE_BYTES:
             raise UsageError(
-                f"the disk is nearly full after {target.tell() >> 20} MiB of {what}",
+                f"the disk is nearly full after {target.tell() >> 20} MiB of {label}",
                 "set TMPDIR to a directory on a larger disk",
             )
     target.flush()
@@ -262,13 +265,13 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], what: str, *, is_de
 def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
     """Name the pipes, sockets, devices and broken links in the input directories, because they cannot be sent."""
     for path in inputs.values():
-        unsent = list_special_files(path) if path.is_dir() else {}
-        for name, what in islice(unsent.items(), _MAX_LISTED_FILES):
-            output.notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {what}")
-        if len(unsent) > _MAX_LISTED_FILES:
+        skipped = list_special_files(path) if path.is_dir() else {}
+        for name, label in islice(skipped.items(), _MAX_LISTED_FILES):
+            output.notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {label}")
+        if len(skipped) > _MAX_LISTED_FILES:
             output.notify(
                 options,
-                f"note: {len(unsent) - _MAX_LISTED_FILES} more of these are in {sanitize(str(path))}",
+                f"note: {len(skipped) - _MAX_LISTED_FILES} more of these are in {sanitize(str(path))}",
             )
 
 
@@ -283,23 +286,23 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
     """
     if list(args[:2]) == ["sh", "-c"]:  # `run 'python train.py'`
         args = ["sh", *" ".join(args[2:]).split()]
-    for position, word in enumerate(args):
-        name = os.path.normpath(word)
+    for position, arg in enumerate(args):
+        name = os.path.normpath(arg)
         if os.path.isabs(name) or name.startswith("..") or not os.path.isfile(name):
             continue
         if name in files or any(
-            one == "./" or fnmatchcase(name, one) or (one.endswith("/") and name.startswith(one))
-            for one in files
+            entry == "./" or fnmatchcase(name, entry) or (entry.endswith("/") and name.startswith(entry))
+            for entry in files
         ):
             continue
-        if position == 0 and "/" not in word:
+        if position == 0 and "/" not in arg:
             continue  # a program such as `python`: it comes from PATH, even if a file here has the same name
-        more = f"--in {shlex.quote(name)}"
+        hint = f"--in {shlex.quote(name)}"
         if position == 0:
             raise UsageError(
-                f"{word} is not among the input files, and the task runs in its own directory", more
+                f"{arg} is not among the input files, and the task runs in its own directory", hint
             )
         output.notify(
             options,
-            f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {more}",
+            f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {hint}",
         )

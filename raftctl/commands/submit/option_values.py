@@ -42,18 +42,18 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
             if value:
                 raise UsageError(f"{option} is only for arrays", f"--array 0-63 {option} {value}")
         return None
-    listed, percent, limit = text.partition("%")
-    ranges = [_parse_indexes(text, part) for part in listed.split(",")]
+    indexes, percent, limit = text.partition("%")
+    ranges = [_parse_indexes(text, part) for part in indexes.split(",")]
     if percent and not (limit.isdecimal() and 0 < int(limit) <= _MAX_INDEXES):
         raise UsageError(f"--array {text}: a number of tasks must follow the %", "--array 0-99%4")
     if percent and at_once:
         raise UsageError(
-            f"--at-once {at_once} and the %{limit} of --array are the same limit", f"--array {listed}"
+            f"--at-once {at_once} and the %{limit} of --array are the same limit", f"--array {indexes}"
         )
     max_running = int(limit or at_once)
-    [first, *others] = ranges
+    [first, *rest] = ranges
     # A single range needs little memory, so do not check its size here. The cluster refuses a range that is too large.
-    if not others and first.step == 1:
+    if not rest and first.step == 1:
         return ArrayRange(first[0], first[-1], max_failures, max_running=max_running)
     if sum(map(len, ranges)) > _MAX_INDEXES:
         raise UsageError(f"--array {text} has more than {_MAX_INDEXES} indexes", "submit it in parts")
@@ -65,12 +65,12 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
 def _parse_indexes(text: str, part: str) -> range:
     """Return the indexes that one part of the list names: ``7``, ``0-63`` or ``1-9:2``."""
     match = re.fullmatch(_INDEXES_PATTERN, part)
-    found = (
+    indexes = (
         range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
     )
-    if not found or (match is not None and match[3] == "0"):
+    if not indexes or (match is not None and match[3] == "0"):
         raise UsageError(f"--array {text} is not a list of indexes", "--array 0-63, 4,8,15 or 1-9:2")
-    return found
+    return indexes
 
 
 def parse_backoff(text: str | None) -> Backoff | None:
@@ -99,14 +99,14 @@ def parse_grace_ms(text: str) -> int:
     return max(1, parse_duration_ms(text)) if text else 0
 
 
-def parse_limits(texts: Iterable[str]) -> dict[str, int]:
+def parse_limits(specs: Iterable[str]) -> dict[str, int]:
     """Read limits such as ``db=2``."""
-    found: dict[str, int] = {}
-    for text in texts:
-        name, _, most = text.partition("=")
-        if not re.fullmatch(r"[0-9]{1,18}", most) or found.setdefault(name, int(most)) != int(most):
+    limits: dict[str, int] = {}
+    for text in specs:
+        name, _, count = text.partition("=")
+        if not re.fullmatch(r"[0-9]{1,18}", count) or limits.setdefault(name, int(count)) != int(count):
             raise UsageError(f"--limit {text!r} needs a name and one number of tasks", "--limit db=2")
-    return found
+    return limits
 
 
 def check_resources(submission: Submission) -> None:

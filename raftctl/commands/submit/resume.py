@@ -174,8 +174,8 @@ def _cwd_digest(digest: str) -> str:
     return digest.partition(":")[0]
 
 
-def _input_set(files: Mapping[str, str], of_tasks: Iterable[str]) -> set[tuple[str, str]]:
-    return {*input_files(files).items(), *((name, "") for name in of_tasks)}
+def _input_set(files: Mapping[str, str], upstream: Iterable[str]) -> set[tuple[str, str]]:
+    return {*input_files(files).items(), *((name, "") for name in upstream)}
 
 
 async def fetch_history(client: AsyncClient, submission: Submission) -> History:
@@ -185,29 +185,31 @@ async def fetch_history(client: AsyncClient, submission: Submission) -> History:
         CliError: some of these tasks have no record yet, so their values are unknown.
     """
     owner = (await client.whoami()).owner
-    earlier = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
-    for at in range(len(earlier)):
-        while (attempt := earlier[at].last_attempt) and attempt.stopping:  # it may be cancelled, or run again
+    tasks = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
+    for position in range(len(tasks)):
+        while (
+            attempt := tasks[position].last_attempt
+        ) and attempt.stopping:  # it may be cancelled, or run again
             await asyncio.sleep(_POLL_INTERVAL_S)
-            earlier[at] = await client.task(earlier[at].task_id)
-    known = {task.task_id for task in earlier}
-    for job_id in dict.fromkeys(task.job_id for task in earlier if task.job_id and not task.state.terminal):
+            tasks[position] = await client.task(tasks[position].task_id)
+    task_ids = {task.task_id for task in tasks}
+    for job_id in dict.fromkeys(task.job_id for task in tasks if task.job_id and not task.state.terminal):
         job = await client.job(job_id)
         if (
             job.kind
-            and job.task_ids[-1] not in known
+            and job.task_ids[-1] not in task_ids
             and job.total - job.ended > await _count_unfinished(client, job_id)
         ):
             raise CliError(
                 f"{job_id} is so large that some of its tasks cannot be compared yet",
                 f"raftctl wait {job_id}",
             )
-    jobs = [one.id for one in submission.after if one.condition is Condition.EACH and submission.inputs]
-    partners = {job_id: await _fetch_upstream(client, job_id) for job_id in jobs if is_job(job_id)}
+    jobs = [dep.id for dep in submission.after if dep.condition is Condition.EACH and submission.inputs]
+    upstream = {job_id: await _fetch_upstream(client, job_id) for job_id in jobs if is_job(job_id)}
     directory = client._surroundings.resolve_cwd(submission)
-    lost = dict.fromkeys(await _find_lost_results(client, earlier), "has a lost result or file")
-    lost |= _find_lost_stdout(earlier, directory, client._surroundings.shared_root(directory))
-    return History(earlier, partners, lost, runtime_env_digest(submission, directory))
+    lost = dict.fromkeys(await _find_lost_results(client, tasks), "has a lost result or file")
+    lost |= _find_lost_stdout(tasks, directory, client._surroundings.shared_root(directory))
+    return History(tasks, upstream, lost, runtime_env_digest(submission, directory))
 
 
 def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
@@ -230,15 +232,15 @@ def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
 
 async def _find_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
     """Return the ids of the tasks that have a lost result or output file."""
-    returned = [
+    blobs = [
         (task.task_id, blob.digest)
         for task in tasks
         for blob in (*task.output_files.values(), task.result.blob if task.result else None)
         if blob is not None
     ]
     lost = set()
-    if returned and (await client.status(recent_count=0)).lost_blobs:
-        for task_id, digest in returned:  # only operators may list the lost blobs
+    if blobs and (await client.status(recent_count=0)).lost_blobs:
+        for task_id, digest in blobs:  # only operators may list the lost blobs
             with suppress(BlobNotFound):  # a backup has left it out on purpose
                 if not (await client.blob_stat(digest)).holders:
                     lost.add(task_id)
@@ -254,13 +256,13 @@ async def _fetch_upstream(client: AsyncClient, job_id: str) -> dict[int | None, 
     """Return the tasks from which ``--after-each`` takes files, as the cluster would choose them now."""
     reused = await client.reused_tasks(job_id)
     tasks = [task async for task in client.tasks(task_ids=[*(await client.job(job_id)).task_ids, *reused])]
-    found = {}
+    task_ids = {}
     for task in tasks:
         index, newest = reused.get(task.task_id, task.array_index), task
         while newest.replaced_by:
             newest = await client.task(newest.replaced_by)
-        found[index] = newest.task_id
-    return found
+        task_ids[index] = newest.task_id
+    return task_ids
 
 
 async def _submit_missing(
@@ -268,28 +270,28 @@ async def _submit_missing(
 ) -> tuple[ResumePlan, Accepted | None]:
     """Submit the tasks that do not exist. Return what existed before, and the answer if any task was missing."""
     owner = (await client.whoami()).owner
-    found, repeats = plan_resume(submission, line, await fetch_history(client, submission)), 0
-    while found.missing:
-        newest = [task.task_id for task in found.prior[-1:]]
-        digest = sha256(repr((owner, submission.name, newest, repeats)).encode()).hexdigest()
+    plan, salt = plan_resume(submission, line, await fetch_history(client, submission)), 0
+    while plan.missing:
+        newest = [task.task_id for task in plan.prior[-1:]]
+        digest = sha256(repr((owner, submission.name, newest, salt)).encode()).hexdigest()
         array = submission.array and replace(
-            submission.array.only(index or 0 for index in found.missing), reused=found.reused
+            submission.array.only(index or 0 for index in plan.missing), reused=plan.reused
         )
         accepted: Accepted | None = None
         try:
-            missing = replace(submission, array=array, request_id=RESUME_ID_PREFIX + digest[:32])
-            [accepted] = await send(options, client, missing, show_ids=False)
+            remainder = replace(submission, array=array, request_id=RESUME_ID_PREFIX + digest[:32])
+            [accepted] = await send(options, client, remainder, show_ids=False)
         except RequestIdConflict:
             pass  # another command was faster, and its tasks may not be all that this one needs
         if accepted is not None and not accepted.duplicate:
-            return found, accepted
-        again = plan_resume(submission, line, await fetch_history(client, submission))
-        if [task.task_id for task in again.prior[-1:]] == newest:
-            repeats += 1  # the cluster still knows the id, but its tasks were deleted
+            return plan, accepted
+        new_plan = plan_resume(submission, line, await fetch_history(client, submission))
+        if [task.task_id for task in new_plan.prior[-1:]] == newest:
+            salt += 1  # the cluster still knows the id, but its tasks were deleted
         elif accepted is not None:
-            return found, accepted
-        found = again
-    return found, None
+            return plan, accepted
+        plan = new_plan
+    return plan, None
 
 
 async def resume(
@@ -297,26 +299,26 @@ async def resume(
     client: AsyncClient,
     submission: Submission,
     line: str,
-    downloads: Downloader | None,
+    downloader: Downloader | None,
 ) -> None:
-    """Submit the missing tasks, wait for all, and fetch their files. Without `downloads`, only submit them.
+    """Submit the missing tasks, wait for all, and fetch their files. Without `downloader`, only submit them.
 
     Raises:
         typer.Exit: a task has not succeeded.
     """
-    if downloads is not None:
+    if downloader is not None:
         submission = prepare_for_wait(client, submission, follow=False)
-    found, accepted = await _submit_missing(options, client, submission, line)
-    output.notify(options, format_plan(found))
+    plan, accepted = await _submit_missing(options, client, submission, line)
+    output.notify(options, format_plan(plan))
     if accepted is None:
-        await _update_last(options, client, submission.name, found)
-    elif len(found.reused) < len(found.indexes):
+        await _update_last(options, client, submission.name, plan)
+    elif len(plan.reused) < len(plan.indexes):
         output.notify(
             options,
             f"note: over {MAX_REUSED} tasks exist, so `result` and --in leave out those that are done",
         )
     submitted = [] if accepted is None else [(submission, accepted.task_id or accepted.task_ids[0])]
-    if downloads is None:
+    if downloader is None:
         if accepted is None:
             output.emit(options, None, [], lambda: "")
         else:
@@ -324,68 +326,73 @@ async def resume(
             warn_accepted(options, [accepted])
         await warn_unschedulable(options, client, submitted)
         return
-    downloads.earlier, downloads.done = found.indexes, {task.task_id for task in found.succeeded}
-    task_ids = [task.task_id for task in found.active]
+    downloader.reused_indexes, downloader.succeeded_ids = (
+        plan.indexes,
+        {task.task_id for task in plan.succeeded},
+    )
+    task_ids = [task.task_id for task in plan.active]
     async with task_group() as group:
-        jobs = None
+        job_wait = None
         if accepted is not None:
             output.notify(options, format_submitted(accepted))
             if accepted.job_id:
                 cancel = not accepted.duplicate  # otherwise, another command waits for the job
-                waiting = wait_for(
+                coro = wait_for(
                     options,
                     client,
                     [accepted.job_id],
                     follow=True,
                     cancel=cancel,
                     submitted=submitted,
-                    downloads=downloads,
+                    downloader=downloader,
                 )
-                jobs = group.create_task(waiting)
+                job_wait = group.create_task(coro)
             else:
                 task_ids.append(accepted.task_id)
-        others = group.create_task(_follow(options, client, task_ids, downloads))
-        for task in found.succeeded:
-            await downloads.fetch(task)
-    downloads.finish()
-    tasks, incomplete = others.result()
+        task_wait = group.create_task(_follow(options, client, task_ids, downloader))
+        for task in plan.succeeded:
+            await downloader.fetch(task)
+    downloader.finish()
+    tasks, incomplete = task_wait.result()
     raise_if_incomplete(incomplete)
-    exit_if_failed([*tasks, *(jobs.result() if jobs else ())])
+    exit_if_failed([*tasks, *(job_wait.result() if job_wait else ())])
 
 
-async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, found: ResumePlan) -> None:
+async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, plan: ResumePlan) -> None:
     """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
-    originals = [task for task in found.prior if task.job_id or task.array_index is None]
-    newest = (originals or found.prior)[-1]
+    originals = [task for task in plan.prior if task.job_id or task.array_index is None]
+    newest = (originals or plan.prior)[-1]
     last.save_submission(client.place, newest.task_id, newest.request_id)
-    wanted = [f"t{one.task_id}" for one in sorted(found.reused, key=lambda one: one.index or 0)]
+    planned_ids = [f"t{ref.task_id}" for ref in sorted(plan.reused, key=lambda ref: ref.index or 0)]
     latest = selectors.get_id(await selectors.find_newest(client, name, newest.owner) or newest)
-    meant = await resolve_ids(client, [latest], IdKind.TASKS) if len(found.prior) <= MAX_REUSED else wanted
-    work = {
+    named_ids = (
+        await resolve_ids(client, [latest], IdKind.TASKS) if len(plan.prior) <= MAX_REUSED else planned_ids
+    )
+    signatures = {
         task.task_id: (task.state, task.args, task.surroundings_digest, _input_set(task.files, task.inputs))
-        for task in found.prior
+        for task in plan.prior
     }
-    if [*map(work.get, meant)] != [*map(work.get, wanted)]:
+    if [*map(signatures.get, named_ids)] != [*map(signatures.get, planned_ids)]:
         output.notify(
             options,
             f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
-            f"other tasks or another order. To get a new job, run one task again: raftctl task purge {wanted[-1]}, "
+            f"other tasks or another order. To get a new job, run one task again: raftctl task purge {planned_ids[-1]}, "
             "and repeat the command",
         )
 
 
 async def _follow(
-    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloads: Downloader
+    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloader: Downloader
 ) -> tuple[list[Task], list[str]]:
     """Follow tasks that go on after Ctrl-C. Return the same as `print_as_completed`."""
     try:
         async with asyncio.timeout(options.explicit_timeout_s):
             return (
-                await print_as_completed(options, client, task_ids, "", downloads) if task_ids else ([], [])
+                await print_as_completed(options, client, task_ids, "", downloader) if task_ids else ([], [])
             )
     except TimeoutError:
         raise timeout_error(
-            task_ids[0], options.explicit_timeout_s, others=len(task_ids) - 1, follows=False
+            task_ids[0], options.explicit_timeout_s, other_count=len(task_ids) - 1, follow=False
         ) from None
     except asyncio.CancelledError:
         report_detached(options, task_ids)

@@ -70,18 +70,18 @@ class RunCommand(TaskCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # The exit code also applies to a wrong option, so look for -d with a parser that raises no errors.
-        tolerant = typer.Context(self, resilient_parsing=True, **self.context_settings)
-        given, _, _ = self.make_parser(tolerant).parse_args(list(args))
-        if given.get("detach"):
+        lenient_ctx = typer.Context(self, resilient_parsing=True, **self.context_settings)
+        params, _, _ = self.make_parser(lenient_ctx).parse_args(list(args))
+        if params.get("detach"):
             return super().parse_args(ctx, args)
         options: GlobalOptions = ctx.find_root().obj
         options.failure_code = ExitCode.NOT_RUN
-        left = super().parse_args(ctx, args)
+        extra_args = super().parse_args(ctx, args)
         if options.has_format:
             raise UsageError(
                 f"-o {options.format} has no effect on the output of a program", "leave it out, or add -d"
             )
-        return left
+        return extra_args
 
 
 @app.command(cls=RunCommand)
@@ -141,20 +141,20 @@ async def run(
     stdin = "-" if takes_stdin else task_options.stdin
     task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
     submission = await _build_program_submission(options, client, task_options, program, args or [])
-    downloads = Downloader(options, client, into, submission)
+    downloader = Downloader(options, client, into, submission)
     line = program if looks_unsplit(program) else ""
     if resumes and dry_run:
-        found = plan_resume(submission, line, await fetch_history(client, submission))
-        notify(options, format_plan(found))
-        _print_commands(options, submission, line, found.missing)
+        plan = plan_resume(submission, line, await fetch_history(client, submission))
+        notify(options, format_plan(plan))
+        _print_commands(options, submission, line, plan.missing)
     elif resumes:
-        await resume(options, client, submission, line, None if detach else downloads)
+        await resume(options, client, submission, line, None if detach else downloader)
     elif dry_run:
         validate_submission(submission)
         _print_commands(options, submission, line, submission.array.indexes if submission.array else [None])
     else:
         await _run(
-            options, client, submission, None if detach else downloads, task_options, takes_stdin=takes_stdin
+            options, client, submission, None if detach else downloader, task_options, takes_stdin=takes_stdin
         )
 
 
@@ -162,15 +162,15 @@ async def _run(
     options: GlobalOptions,
     client: AsyncClient,
     submission: Submission,
-    downloads: Downloader | None,
+    downloader: Downloader | None,
     task_options: TaskOptions,
     *,
     takes_stdin: bool,
 ) -> None:
-    """Submit a program, wait for it, and fetch its files. Without `downloads`, only submit it."""
+    """Submit a program, wait for it, and fetch its files. Without `downloader`, only submit it."""
     if task_options.stdin is None and submission.array is None:
         warn_interactive(options, submission.args)
-    if downloads is None:
+    if downloader is None:
         [ident] = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
@@ -179,10 +179,10 @@ async def _run(
         if submission.outputs:
             notify(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
     elif submission.array is not None:
-        await submit_and_wait(options, client, submission, follow=True, cancel=True, downloads=downloads)
+        await submit_and_wait(options, client, submission, follow=True, cancel=True, downloader=downloader)
     else:
         warn_literal_placeholder(options, submission.args)
-        raise typer.Exit(await AttachedProgram(options, client).run(submission, downloads))
+        raise typer.Exit(await AttachedProgram(options, client).run(submission, downloader))
 
 
 def _print_commands(
@@ -192,9 +192,9 @@ def _print_commands(
     lines = []
     for index in indexes:
         values = submission.array.values_at(index or 0) if submission.array else ()
-        words = (fill(word, index, values) for word in submission.args)
+        argv = (fill(arg, index, values) for arg in submission.args)
         lines.append(
-            sanitize(from_utf8(format_shell_line(line, index, values) if line else shlex.join(words)))
+            sanitize(from_utf8(format_shell_line(line, index, values) if line else shlex.join(argv)))
         )
     emit(options, lines, lines, lambda: "\n".join(lines))
 
@@ -206,10 +206,8 @@ async def _build_program_submission(
     if not looks_unsplit(program):
         return await build_submission(options, client, task_options, "shell", [program, *args])
     if args:
-        instead = (
-            suggest_run(options.argv) if guess_argv([program]) else "put the whole command line in quotes"
-        )
-        raise UsageError(f"there is no program {program!r}", instead)
+        hint = suggest_run(options.argv) if guess_argv([program]) else "put the whole command line in quotes"
+        raise UsageError(f"there is no program {program!r}", hint)
     submission = await build_submission(options, client, task_options, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
     return replace(submission, args=build_shell_argv(program, submission.array), env=env)

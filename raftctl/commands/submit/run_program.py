@@ -45,7 +45,7 @@ class AttachedProgram:
         self._interrupt_count = 0
         self._finished_task: Task | None = None
 
-    async def run(self, submission: Submission, downloads: Downloader) -> int:
+    async def run(self, submission: Submission, downloader: Downloader) -> int:
         """Run the program, print its output, and fetch its files. Return the exit status for this command.
 
         Raises:
@@ -55,8 +55,8 @@ class AttachedProgram:
         if (
             self._finished_task is not None
         ):  # signals have their usual effect again, so Ctrl-C ends a long download
-            await downloads.fetch(self._finished_task)
-            downloads.finish()
+            await downloader.fetch(self._finished_task)
+            downloader.finish()
         return status
 
     async def _run(self, submission: Submission) -> int:
@@ -82,20 +82,20 @@ class AttachedProgram:
 
     async def _submit(self, submission: Submission, signals: asyncio.Queue[int]) -> str:
         """Submit the task and return its id. After a signal, wait a little, so that `_handle_signals` can cancel the task."""
-        submitting = asyncio.create_task(send(self._options, self._client, submission, show_ids=False))
-        arriving = asyncio.create_task(signals.get())
+        submit_task = asyncio.create_task(send(self._options, self._client, submission, show_ids=False))
+        signal_task = asyncio.create_task(signals.get())
         try:
-            await asyncio.wait({submitting, arriving}, return_when=asyncio.FIRST_COMPLETED)
-            if arriving.done():
-                await asyncio.wait({submitting}, timeout=_SUBMIT_GRACE_S)
-                signals.put_nowait(arriving.result())
-            if not submitting.done():
-                raise typer.Exit(128 + arriving.result())
+            await asyncio.wait({submit_task, signal_task}, return_when=asyncio.FIRST_COMPLETED)
+            if signal_task.done():
+                await asyncio.wait({submit_task}, timeout=_SUBMIT_GRACE_S)
+                signals.put_nowait(signal_task.result())
+            if not submit_task.done():
+                raise typer.Exit(128 + signal_task.result())
         finally:
-            arriving.cancel()
-            submitting.cancel()
-            await asyncio.gather(arriving, submitting, return_exceptions=True)
-        [accepted] = submitting.result()
+            signal_task.cancel()
+            submit_task.cancel()
+            await asyncio.gather(signal_task, submit_task, return_exceptions=True)
+        [accepted] = submit_task.result()
         if self._options.verbose:
             output.notify(self._options, format_submitted(accepted))
         return accepted.task_id
@@ -110,10 +110,10 @@ class AttachedProgram:
                 background_task(self._handle_signals(watch, signals)),
             ):
                 self._finished_task = task = await follow_task(options, client, watch, transcript=transcript)
-            status, is_special = exit_status(task, was_interrupted=self._interrupt_count > 0)
+            status, needs_message = exit_status(task, was_interrupted=self._interrupt_count > 0)
             if status != ExitCode.INTERRUPTED:
                 transcript.check_complete(task)
-        if is_special:
+        if needs_message:
             output.print_error(views.tasks.format_outcome(task), title="error:")
         return status
 
@@ -122,10 +122,10 @@ class AttachedProgram:
         # The requests run in tasks of their own: if the cluster does not answer, the next Ctrl-C must work.
         async with task_group() as requests:
             while True:
-                number = await signals.get()
-                self._interrupt_count += number == signal.SIGINT
-                if number != signal.SIGINT or self._interrupt_count > 2:
-                    raise typer.Exit(self._detach(watch.task.task_id, number))
+                signum = await signals.get()
+                self._interrupt_count += signum == signal.SIGINT
+                if signum != signal.SIGINT or self._interrupt_count > 2:
+                    raise typer.Exit(self._detach(watch.task.task_id, signum))
                 requests.create_task(self._stop_task(watch, interrupt=self._interrupt_count == 1))
 
     async def _stop_task(self, watch: TaskWatch, *, interrupt: bool) -> None:
@@ -135,8 +135,10 @@ class AttachedProgram:
         ``--retries``.
         """
         task_id = watch.task.task_id
-        ended = (one.number for one in watch.task.attempts if one.outcome is not AttemptOutcome.RUNNING)
-        current = max(ended, default=0) + 1
+        finished = (
+            attempt.number for attempt in watch.task.attempts if attempt.outcome is not AttemptOutcome.RUNNING
+        )
+        current = max(finished, default=0) + 1
         try:
             if interrupt:
                 with contextlib.suppress(errors.NotRunning):
@@ -145,7 +147,7 @@ class AttachedProgram:
             if not watch.task.state.terminal:
                 await self._client.cancel(task_id)
                 if watch.task.grace_ms and any(
-                    one.outcome is AttemptOutcome.RUNNING for one in watch.task.attempts
+                    attempt.outcome is AttemptOutcome.RUNNING for attempt in watch.task.attempts
                 ):
                     grace = format_duration(watch.task.grace_ms)
                     output.notify(
@@ -154,14 +156,14 @@ class AttachedProgram:
         except RaftdError as error:
             output.notify(self._options, f"{task_id} cannot be ended: {error.message}")
 
-    def _detach(self, task_id: str, number: int) -> int:
+    def _detach(self, task_id: str, signum: int) -> int:
         """Say how to see what the program does, because this command ends before it. Return the exit status."""
-        if number == signal.SIGINT:
+        if signum == signal.SIGINT:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
         else:
             text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
         output.notify(self._options, text)
-        return 128 + number
+        return 128 + signum
 
 
 def exit_status(task: Task, *, was_interrupted: bool) -> tuple[int, bool]:
@@ -174,11 +176,11 @@ def exit_status(task: Task, *, was_interrupted: bool) -> tuple[int, bool]:
     """
     if task.state is TaskState.SUCCEEDED:
         return 0, False
-    last = task.last_attempt
-    status = None if last is None else last.exit_status
+    attempt = task.last_attempt
+    status = None if attempt is None else attempt.exit_status
     if was_interrupted and (task.state is TaskState.CANCELLED or status in (0, ExitCode.INTERRUPTED)):
         return ExitCode.INTERRUPTED, False
-    if last is None or status is None:
+    if attempt is None or status is None:
         return ExitCode.NOT_RUN, True
-    is_plain = last.outcome is AttemptOutcome.FAILED and 0 < status < _FIRST_RESERVED_STATUS
-    return status or ExitCode.NOT_RUN, not is_plain
+    is_normal_exit = attempt.outcome is AttemptOutcome.FAILED and 0 < status < _FIRST_RESERVED_STATUS
+    return status or ExitCode.NOT_RUN, not is_normal_exit

@@ -33,11 +33,11 @@ RESUME_ID_PREFIX = "resume-"
 
 
 async def submit_detached(
-    options: GlobalOptions, client: AsyncClient, work: Workload, request_id: str = ""
+    options: GlobalOptions, client: AsyncClient, workload: Workload, request_id: str = ""
 ) -> list[str]:
     """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
-    accepted = await send(options, client, work, request_id)
-    submitted = _pair_with_task_ids(work, accepted)
+    accepted = await send(options, client, workload, request_id)
+    submitted = _pair_with_task_ids(workload, accepted)
     warn_accepted(options, accepted)
     report_schedules(options, submitted)
     await warn_unschedulable(options, client, submitted)
@@ -47,12 +47,12 @@ async def submit_detached(
 async def submit_and_wait(
     options: GlobalOptions,
     client: AsyncClient,
-    work: Workload,
+    workload: Workload,
     request_id: str = "",
     *,
     follow: bool = False,
     cancel: bool = False,
-    downloads: Downloader | None = None,
+    downloader: Downloader | None = None,
 ) -> None:
     """Submit work, and wait until it has ended. Raise ``typer.Exit`` if a task fails.
 
@@ -60,35 +60,35 @@ async def submit_and_wait(
         request_id: see `send`.
         follow, cancel, downloads: see `wait_for`.
     """
-    if isinstance(work, list):
-        _reject_schedules(*work)
-    elif isinstance(work, Submission):
-        work = prepare_for_wait(client, work, follow=follow)
+    if isinstance(workload, list):
+        _reject_schedules(*workload)
+    elif isinstance(workload, Submission):
+        workload = prepare_for_wait(client, workload, follow=follow)
     # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
-    accepted = await send(options, client, work, request_id, show_ids=not (follow or options.for_scripts))
+    accepted = await send(options, client, workload, request_id, show_ids=not (follow or options.for_scripts))
     if follow:
         output.notify(options, format_submitted(accepted[0]))
     else:  # a command that follows the job fetches each result before it is evicted
         warn_accepted(options, accepted)
-    ids, ended = _accepted_ids(accepted), []
+    ids, finished = _accepted_ids(accepted), []
     try:
-        submitted = _pair_with_task_ids(work, accepted)
-        ended = await wait_for(
-            options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloads=downloads
+        submitted = _pair_with_task_ids(workload, accepted)
+        finished = await wait_for(
+            options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloader=downloader
         )
     finally:
         if options.for_scripts and not isinstance(
-            work, list
+            workload, list
         ):  # also if the wait has failed: the caller needs the id
-            value = views.data.dump_accepted(accepted[0])
-            for one in ended:
-                value |= views.data.dump_job(one) if isinstance(one, Job) else views.data.dump_task(one)
-            output.emit(options, value, ids, lambda: f"submitted {ids[0]}")
-    if isinstance(work, list):
-        await emit_tasks(options, client, ended)
-    if downloads is not None:
-        downloads.finish()
-    exit_if_failed(ended)
+            document = views.data.dump_accepted(accepted[0])
+            for item in finished:
+                document |= views.data.dump_job(item) if isinstance(item, Job) else views.data.dump_task(item)
+            output.emit(options, document, ids, lambda: f"submitted {ids[0]}")
+    if isinstance(workload, list):
+        await emit_tasks(options, client, finished)
+    if downloader is not None:
+        downloader.finish()
+    exit_if_failed(finished)
 
 
 def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
@@ -101,8 +101,8 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     return replace(submission, priority=priority, complete_output=follow and submission.array is None)
 
 
-def _reject_schedules(*awaited: Submission) -> None:
-    if any(one.cron for one in awaited):
+def _reject_schedules(*submissions: Submission) -> None:
+    if any(submission.cron for submission in submissions):
         raise UsageError(
             "--cron makes a schedule, which does not end, so this command cannot wait for it",
             "raftctl run -d --cron '30 2 * * *' PROGRAM; with submit, leave out --wait and --follow",
@@ -112,7 +112,7 @@ def _reject_schedules(*awaited: Submission) -> None:
 async def send(
     options: GlobalOptions,
     client: AsyncClient,
-    work: Workload,
+    workload: Workload,
     request_id: str = "",
     *,
     show_ids: bool = True,
@@ -126,52 +126,62 @@ async def send(
     Raises:
         RaftdError: something was refused, or an answer was lost. Then the error says how to repeat the command.
     """
-    submissions = work if isinstance(work, list) else [work]
+    submissions = workload if isinstance(workload, list) else [workload]
     request_id = request_id or submissions[0].request_id
-    again = (
+    hint = (
         "run it again"
         if request_id.startswith(RESUME_ID_PREFIX)
         else f"run it again with --request-id {request_id}"
     )
     replies: list[Accepted | Exception] = []
 
-    def unknown() -> str:
+    def describe_unconfirmed() -> str:
         count = pluralize(len(submissions) - len(replies), "submission")
         return f"{count} may or may not have been accepted"
 
     try:
-        if isinstance(work, Graph):
-            replies.append(await client.submit_graph(work))
+        if isinstance(workload, Graph):
+            replies.append(await client.submit_graph(workload))
         else:
-            for batch in split_batches(work if isinstance(work, list) else [work]):
+            for batch in split_batches(workload if isinstance(workload, list) else [workload]):
                 replies += await client.submit_many(batch)
     except asyncio.CancelledError:
-        what = unknown() if isinstance(work, list) else "the cluster may have accepted the submission"
-        output.notify(options, f"{what}; to be sure, {again}")
+        warning = (
+            describe_unconfirmed()
+            if isinstance(workload, list)
+            else "the cluster may have accepted the submission"
+        )
+        output.notify(options, f"{warning}; to be sure, {hint}")
         raise
     except errors.Unavailable as error:
-        message = f"{error.message}; {unknown()}" if isinstance(work, list) else error.message
+        message = (
+            f"{error.message}; {describe_unconfirmed()}" if isinstance(workload, list) else error.message
+        )
         raise CliError(
-            message, f"{error.try_}, then {again}" if error.try_ else again, error.exit_code
+            message, f"{error.try_}, then {hint}" if error.try_ else hint, error.exit_code
         ) from error
     finally:  # before anything else is awaited: otherwise Ctrl-C could end the command without the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
-        if isinstance(work, list) and (show_ids or len(accepted) < len(work)):
+        if isinstance(workload, list) and (show_ids or len(accepted) < len(workload)):
             print_ids(options, accepted, as_list=True)
         elif accepted and show_ids:
             print_ids(options, accepted, as_list=False)
-    if refused := [reply for reply in replies if isinstance(reply, Exception)]:
-        raise _rejection_error(options, work, refused)
+    if rejections := [reply for reply in replies if isinstance(reply, Exception)]:
+        raise _rejection_error(options, workload, rejections)
     return accepted
 
 
-def _rejection_error(options: GlobalOptions, work: Workload, refused: list[Exception]) -> Exception:
-    first = refused[0]
-    if isinstance(work, list):
-        message = f"{len(refused)} of {len(work)} submissions were refused; the first: {first}"
+def _rejection_error(options: GlobalOptions, workload: Workload, rejections: list[Exception]) -> Exception:
+    first = rejections[0]
+    if isinstance(workload, list):
+        message = f"{len(rejections)} of {len(workload)} submissions were refused; the first: {first}"
         return CliError(message, getattr(first, "try_", ""), getattr(first, "exit_code", ExitCode.ERROR))
-    if isinstance(work, Submission) and isinstance(first, errors.UnknownKind) and guess_argv([work.kind]):
-        return UsageError(f"{work.kind} is a program, and not a kind of task", suggest_run(options.argv))
+    if (
+        isinstance(workload, Submission)
+        and isinstance(first, errors.UnknownKind)
+        and guess_argv([workload.kind])
+    ):
+        return UsageError(f"{workload.kind} is a program, and not a kind of task", suggest_run(options.argv))
     return first
 
 
@@ -179,28 +189,28 @@ def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool
     """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
     ids, values = (
         _accepted_ids(accepted),
-        [views.data.dump_accepted(one) for one in accepted] if options.for_scripts else [None],
+        [views.data.dump_accepted(reply) for reply in accepted] if options.for_scripts else [None],
     )
     if len(accepted) == 1:
         # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows
         # the id, but for the user this is a new task.
-        is_known = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
+        is_duplicate = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
         text = format_submitted(accepted[0]) + (
-            " (already known; nothing new was submitted)" if is_known else ""
+            " (already known; nothing new was submitted)" if is_duplicate else ""
         )
     else:
-        shown = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]
-        text = f"submitted {len(ids)}: {' '.join(shown) or 'nothing'}"
+        preview = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]
+        text = f"submitted {len(ids)}: {' '.join(preview) or 'nothing'}"
     output.emit(options, values if as_list else values[0], ids, lambda: text)
 
 
 def _accepted_ids(accepted: list[Accepted]) -> list[str]:
-    return [one.job_id or one.task_id for one in accepted]
+    return [reply.job_id or reply.task_id for reply in accepted]
 
 
-def _pair_with_task_ids(work: Workload, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
+def _pair_with_task_ids(workload: Workload, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
     """Return each submission with the id of its task. Of an array, the first task stands for all."""
-    if isinstance(work, Graph):
-        return list(zip([task.submission for task in work.tasks], accepted[0].task_ids, strict=True))
-    first_ids = [one.task_id or one.task_ids[0] for one in accepted]
-    return list(zip(work if isinstance(work, list) else [work], first_ids, strict=True))
+    if isinstance(workload, Graph):
+        return list(zip([task.submission for task in workload.tasks], accepted[0].task_ids, strict=True))
+    first_ids = [reply.task_id or reply.task_ids[0] for reply in accepted]
+    return list(zip(workload if isinstance(workload, list) else [workload], first_ids, strict=True))

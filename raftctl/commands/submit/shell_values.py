@@ -56,55 +56,63 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     """
     if array is None:
         return _build_argv(line, {})
-    texts = _collect_values(line, array)
-    if texts and (syntax := _EVALUATING_SYNTAX.search(placeholder_regex(tuple(texts)).sub("$?", line))):
-        for placeholder, values in texts.items():
-            if risky := next(filter(_UNSAFE_VALUE.search, values), ""):
+    expansions = _collect_values(line, array)
+    if expansions and (
+        syntax := _EVALUATING_SYNTAX.search(placeholder_regex(tuple(expansions)).sub("$?", line))
+    ):
+        for placeholder, values in expansions.items():
+            if unsafe := next(filter(_UNSAFE_VALUE.search, values), ""):
                 raise UsageError(
-                    f"the shell could run the value {risky!r} of {placeholder} as code, "
+                    f"the shell could run the value {unsafe!r} of {placeholder} as code, "
                     f"because the command line contains {syntax[0]!r}",
                     f"leave out this value, or write the command line without {syntax[0]!r}",
                 )
     variables = {
         placeholder: variable
         for placeholder, variable in _assign_variables(line, array).items()
-        if _needs_variable(line, placeholder, texts[placeholder])
+        if _needs_variable(line, placeholder, expansions[placeholder])
     }
-    words = _build_argv(line, variables)
+    argv = _build_argv(line, variables)
     # The node replaces each placeholder that is left. The name of a column can be chosen to match a reference.
-    if left := find_placeholders(words[-1:], array.names).keys() - (texts.keys() - variables.keys()):
-        raise UsageError(f"{min(left)} cannot be put into this command line", "give the value another name")
-    return words
+    if collisions := find_placeholders(argv[-1:], array.names).keys() - (
+        expansions.keys() - variables.keys()
+    ):
+        raise UsageError(
+            f"{min(collisions)} cannot be put into this command line", "give the value another name"
+        )
+    return argv
 
 
 def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
     """Return the values of each placeholder of a command line. One number stands for all indexes."""
-    values = {one.name: one.values for one in array.parameters}
+    values = {key.name: key.values for key in array.parameters}
     used = find_placeholders([line], array.names)
-    return {one: [*map(MODIFIERS[part], values.get(name, ["0"]))] for one, (name, part) in used.items()}
+    return {
+        key: [*map(MODIFIERS[modifier], values.get(name, ["0"]))] for key, (name, modifier) in used.items()
+    }
 
 
-def _needs_variable(line: str, placeholder: str, texts: Sequence[str]) -> bool:
+def _needs_variable(line: str, placeholder: str, values: Sequence[str]) -> bool:
     """Return whether the shell would not read one of these values as plain text, if it stood in the command line."""
-    one = re.escape(placeholder)
+    escaped = re.escape(placeholder)
     # In `$dir{}`, the value would be a part of the name. In `echo {}>file`, a number would be a file descriptor.
-    if re.search(rf"\$\w+{one}|\s{one}[<>]", line):
+    if re.search(rf"\$\w+{escaped}|\s{escaped}[<>]", line):
         return True
     # At the start of a line, a value could end a here-document. The shell would run the lines after it.
-    ends = " ".join(re.findall(r"<<-?\s*(\S+)", line)) if re.search(rf"\n\t*\w*{one}", line) else ""
+    delimiters = " ".join(re.findall(r"<<-?\s*(\S+)", line)) if re.search(rf"\n\t*\w*{escaped}", line) else ""
     # zsh replaces =ls by the path of this program.
-    return any(shlex.quote(text) != text or text[0] == "=" or text in ends for text in texts)
+    return any(shlex.quote(value) != value or value[0] == "=" or value in delimiters for value in values)
 
 
-def build_comparable_argv(line: str, array: ArrayRange | None, earlier: Sequence[str]) -> tuple[str, ...]:
+def build_comparable_argv(line: str, array: ArrayRange | None, prior_argv: Sequence[str]) -> tuple[str, ...]:
     """Return what `build_shell_argv` would return with the same variables as in the arguments of an earlier task.
 
     One new value with a blank changes the arguments of all tasks of an array, but not what they do.
     """
-    assigned = {word.partition("=")[0] for word in earlier}
+    assigned = {arg.partition("=")[0] for arg in prior_argv}
     try:
         return _build_argv(
-            line, {one: name for one, name in _assign_variables(line, array).items() if name in assigned}
+            line, {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
         )
     except UsageError:  # so the earlier task has another command line
         return _build_argv(line, {})
@@ -113,7 +121,7 @@ def build_comparable_argv(line: str, array: ArrayRange | None, earlier: Sequence
 def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
     """Return the variable for each placeholder of a command line."""
     used = find_placeholders([line], array.names if array is not None else ())
-    return {one: f"RAFTCTL_VALUE_{number}" for number, one in enumerate(used, 1)}
+    return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(used, 1)}
 
 
 def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
@@ -129,30 +137,30 @@ def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> 
     texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
     if index is None or all(shlex.quote(text) == text for text in texts.values()):
         return fill(line, index, values)
-    return _substitute(line, {one: shlex.quote(text) for one, text in texts.items()}, _LITERAL_FORMATS)
+    return _substitute(line, {key: shlex.quote(text) for key, text in texts.items()}, _LITERAL_FORMATS)
 
 
 def _substitute(
-    line: str, variables: Mapping[str, str], forms: Mapping[str, str] = _REFERENCE_FORMATS
+    line: str, variables: Mapping[str, str], formats: Mapping[str, str] = _REFERENCE_FORMATS
 ) -> str:
     """Replace each placeholder by a reference to its variable, quoted as its position requires."""
     placeholders = placeholder_regex(tuple(variables))
-    token = re.compile(
+    tokenizer = re.compile(
         rf"(?s)[\\$]?(?:{placeholders.pattern})|\\.|\$\(|<<<?|(?<![^\s;&|(])case(?=\s)"
         r"""|\$\{[^{}'"`$\\]*"""  # in ${x%% #*} and ${x%)}, no comment begins and no parenthesis ends
         rf"|\$'(?=[^']*(?:\\'|{placeholders.pattern}))|."  # other $'...' need no rules of their own
     )
     quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it
-    result, at, begins_word = "", 0, True
-    while found := token.match(line, at):
-        text, quote = found[0], quotes[-1]
+    result, pos, at_word_start = "", 0, True
+    while match := tokenizer.match(line, pos):
+        text, quote = match[0], quotes[-1]
         if text in variables:
-            result, at, begins_word = result + forms[quote] % variables[text], found.end(), False
+            result, pos, at_word_start = result + formats[quote] % variables[text], match.end(), False
             continue
-        if text == "#" and begins_word and not quote:  # a line break in a value would end the comment
-            comment = line[at:].partition("\n")[0]
-            result += placeholders.sub(lambda one: forms[""] % variables[one[0]], comment)
-            at += len(comment)
+        if text == "#" and at_word_start and not quote:  # a line break in a value would end the comment
+            comment = line[pos:].partition("\n")[0]
+            result += placeholders.sub(lambda inner: formats[""] % variables[inner[0]], comment)
+            pos += len(comment)
             continue
         if quote == "'":  # only a further single quote has a meaning here
             text = text[0]
@@ -167,9 +175,9 @@ def _substitute(
             quotes.append("")
         elif text == ")" and not quote and len(quotes) > 1:
             quotes.pop()
-        result, at = result + text, at + len(text)
+        result, pos = result + text, pos + len(text)
         if text != "\\\n":
-            begins_word = text in (*" \t\n;&|(", "$(")
+            at_word_start = text in (*" \t\n;&|(", "$(")
     if quotes[-1]:  # for example, the quote is in a comment that follows a parenthesis without a blank
         raise _unsupported_syntax_error(f"an unmatched {quotes[-1]}", variables)
     return result

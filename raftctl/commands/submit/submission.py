@@ -39,7 +39,7 @@ async def build_submission(
     _check_ranges(task_options)
     if task_options.cron == "":  # usually a shell variable that is not set; the task must not run at once
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
-    earlier = DependencyResolver(options, client)
+    resolver = DependencyResolver(options, client)
     submission = Submission(
         kind=kind,
         args=tuple(args),
@@ -60,7 +60,7 @@ async def build_submission(
         gpus=task_options.gpus,
         limits=parse_limits(task_options.limit or ()),
         grace_ms=parse_grace_ms(task_options.grace),
-        after=await earlier.resolve(task_options.after or (), task_options.after_each or ()),
+        after=await resolver.resolve(task_options.after or (), task_options.after_each or ()),
         array=build_array(options, task_options, args),
         request_id=task_options.request_id or new_request_id(),
         outputs=tuple(task_options.outputs or ()),
@@ -76,17 +76,17 @@ async def build_submission(
         raise UsageError(
             f"the array has {submission.array.size} tasks, which is too many", "submit it in parts"
         )
-    return await attach_files(options, client, earlier, submission, task_options)
+    return await attach_files(options, client, resolver, submission, task_options)
 
 
-def _check_ranges(options: TaskOptions) -> None:
+def _check_ranges(task_options: TaskOptions) -> None:
     """Check that the numbers fit into a request. With typer's own check, the help would show limits like 4294967295."""
-    for option, value, least, most in (
-        ("--cpus (--slots)", options.slots, 1, _MAX_COUNT),
-        ("--retries", options.retries, 0, _MAX_COUNT),
-        ("--at-once", options.at_once, 0, _MAX_COUNT),
-        ("--max-failures", options.max_failures, 0, _MAX_COUNT),
-        ("--priority", options.priority, -(1 << 31), (1 << 31) - 1),
+    for option, value, low, high in (
+        ("--cpus (--slots)", task_options.slots, 1, _MAX_COUNT),
+        ("--retries", task_options.retries, 0, _MAX_COUNT),
+        ("--at-once", task_options.at_once, 0, _MAX_COUNT),
+        ("--max-failures", task_options.max_failures, 0, _MAX_COUNT),
+        ("--priority", task_options.priority, -(1 << 31), (1 << 31) - 1),
     ):
-        if not least <= value <= most:
-            raise UsageError(f"{option} must be between {least} and {most}, not {value}")
+        if not low <= value <= high:
+            raise UsageError(f"{option} must be between {low} and {high}, not {value}")

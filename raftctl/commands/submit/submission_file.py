@@ -77,7 +77,7 @@ _PASSTHROUGH_KEYS -= {"payload", "complete_output", *_RawTask.__struct_fields__}
 
 
 async def load_submissions(
-    path: str, earlier: DependencyResolver, timeout_s: float | None
+    path: str, resolver: DependencyResolver, timeout_s: float | None
 ) -> list[Submission] | Graph:
     """Read a file of submissions; ``-`` is stdin.
 
@@ -88,15 +88,15 @@ async def load_submissions(
     name = "standard input" if path == "-" else path
     documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
-        return await _parse_graph(documents[0], name, earlier)
+        return await _parse_graph(documents[0], name, resolver)
     if len(documents) == 1 and isinstance(documents[0], list):
         documents = documents[0]
     if not documents:
         raise UsageError(f"{name} contains no submission", _EXAMPLE)
     submissions = []
-    for number, document in enumerate(documents, start=1):
-        with _error_context(f"{name}, submission {number}"):
-            submissions.append((await _parse_task(document, {}, earlier)).submission)
+    for position, document in enumerate(documents, start=1):
+        with _error_context(f"{name}, submission {position}"):
+            submissions.append((await _parse_task(document, {}, resolver)).submission)
     return submissions
 
 
@@ -123,30 +123,30 @@ def _parse_documents(data: bytes, name: str) -> list[Any]:
 
 
 @contextmanager
-def _error_context(place: str) -> Iterator[None]:
+def _error_context(location: str) -> Iterator[None]:
     """Let the errors of this block begin with their place in the file."""
     try:
         yield
     except msgspec.ValidationError as error:
         problem, _, key = str(error).partition(" - at `$.")  # Expected `int`, got `str` - at `$.retries`
-        place += f", key {key.rstrip('`')}" if key else ""
+        location += f", key {key.rstrip('`')}" if key else ""
         problem = problem[0].lower() + problem[1:].replace("`", "")
-        raise UsageError(f"{place}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
+        raise UsageError(f"{location}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
     except UnicodeEncodeError as error:  # JSON can contain half of a character, such as \ud800
-        raise UsageError(f"{place}: {error.object!a:.80} is not valid text") from None
+        raise UsageError(f"{location}: {error.object!a:.80} is not valid text") from None
     except (CliError, InvalidRequest, NotFound) as error:
-        raise CliError(f"{place}: {error.message}", error.try_, error.exit_code) from None
+        raise CliError(f"{location}: {error.message}", error.try_, error.exit_code) from None
 
 
-def _check_keys(document: Mapping[str, Any], known: Collection[str]) -> None:
+def _check_keys(document: Mapping[str, Any], valid_keys: Collection[str]) -> None:
     """Raise UsageError for an unknown key. msgspec could find it, too, but would not name the right one."""
-    if unknown := sorted(document.keys() - known):
-        close = get_close_matches(unknown[0], known, n=1)
-        instead = f'"{close[0]}" instead' if close else f"one of: {', '.join(sorted(known))}"
-        raise UsageError(f"unknown key {unknown[0]!r}", instead)
+    if unknown := sorted(document.keys() - valid_keys):
+        matches = get_close_matches(unknown[0], valid_keys, n=1)
+        hint = f'"{matches[0]}" instead' if matches else f"one of: {', '.join(sorted(valid_keys))}"
+        raise UsageError(f"unknown key {unknown[0]!r}", hint)
 
 
-async def _parse_graph(document: Mapping[str, Any], name: str, earlier: DependencyResolver) -> Graph:
+async def _parse_graph(document: Mapping[str, Any], name: str, resolver: DependencyResolver) -> Graph:
     positions: dict[str, int] = {}
     with _error_context(name):
         _check_keys(document, _RawGraph.__struct_fields__)
@@ -159,71 +159,71 @@ async def _parse_graph(document: Mapping[str, Any], name: str, earlier: Dependen
     tasks = []
     for position, task in enumerate(graph.tasks):
         with _error_context(f"{name}, task {task.get('id', position)!r}"):
-            tasks.append(await _parse_task(task, positions, earlier))
+            tasks.append(await _parse_task(task, positions, resolver))
     return Graph(tuple(tasks), name=graph.name, max_failures=graph.max_failures, request_id=graph.request_id)
 
 
-async def _parse_task(document: Any, positions: Mapping[str, int], earlier: DependencyResolver) -> GraphTask:
+async def _parse_task(document: Any, positions: Mapping[str, int], resolver: DependencyResolver) -> GraphTask:
     """Read one submission.
 
     Args:
         positions: the ids of the tasks of its graph. They take precedence over the names of earlier work.
     """
-    written = msgspec.convert(document, _RawTask)
+    raw = msgspec.convert(document, _RawTask)
     _check_keys(document, _PASSTHROUGH_KEYS.union(_RawTask.__struct_fields__))
-    plain = msgspec.convert({key: document[key] for key in document.keys() & _PASSTHROUGH_KEYS}, Submission)
-    edges, others, inputs = [], [], []
-    for text in map(str, written.after):
-        word, condition = split_condition(text)
-        if word in positions:
-            edges.append(GraphEdge(positions[word], condition))
-        elif word.isdecimal():  # probably a wrong id of this file, and not the task with this number
+    base = msgspec.convert({key: document[key] for key in document.keys() & _PASSTHROUGH_KEYS}, Submission)
+    edges, external, inputs = [], [], []
+    for text in map(str, raw.after):
+        ref, condition = split_condition(text)
+        if ref in positions:
+            edges.append(GraphEdge(positions[ref], condition))
+        elif ref.isdecimal():  # probably a wrong id of this file, and not the task with this number
             raise UsageError(
-                f"no task of the graph has the id {word}",
-                f'"t{word}" for an earlier task',
+                f"no task of the graph has the id {ref}",
+                f'"t{ref}" for an earlier task',
             )
         else:
-            others.append(text)
-    after = await earlier.resolve(others, written.after_each)
-    for text in plain.inputs:
-        word, colon, pattern = text.partition(":")
-        if word in positions:
-            inputs.append(f"#{positions[word]}{colon}{pattern}")
+            external.append(text)
+    after = await resolver.resolve(external, raw.after_each)
+    for text in base.inputs:
+        ref, colon, pattern = text.partition(":")
+        if ref in positions:
+            inputs.append(f"#{positions[ref]}{colon}{pattern}")
         else:
-            inputs += [text] if text.startswith("#") else await earlier.resolve_inputs(text)
+            inputs += [text] if text.startswith("#") else await resolver.resolve_inputs(text)
     submission = replace(
-        plain,
-        args=tuple(map(_to_os_string, written.args)),
-        env={_to_os_string(key): _to_os_string(value) for key, value in written.env.items()},
-        require={key: str(value) for key, value in written.require.items()},
-        payload=written.stdin.encode(),
-        backoff=parse_backoff(written.backoff or None),
-        run_timeout_ms=parse_optional_ms(written.run_timeout),
-        queue_timeout_ms=parse_optional_ms(written.queue_timeout),
-        delay_ms=parse_optional_ms(written.delay),
-        grace_ms=parse_grace_ms(written.grace),
-        mem=str(written.mem),
+        base,
+        args=tuple(map(_to_os_string, raw.args)),
+        env={_to_os_string(key): _to_os_string(value) for key, value in raw.env.items()},
+        require={key: str(value) for key, value in raw.require.items()},
+        payload=raw.stdin.encode(),
+        backoff=parse_backoff(raw.backoff or None),
+        run_timeout_ms=parse_optional_ms(raw.run_timeout),
+        queue_timeout_ms=parse_optional_ms(raw.queue_timeout),
+        delay_ms=parse_optional_ms(raw.delay),
+        grace_ms=parse_grace_ms(raw.grace),
+        mem=str(raw.mem),
         after=after,
         inputs=tuple(inputs),
-        array=_build_array(written),
-        request_id=written.request_id,
+        array=_build_array(raw),
+        request_id=raw.request_id,
     )
     check_resources(submission)
     validate_submission(submission)
     return GraphTask(submission, tuple(edges))
 
 
-def _to_os_string(word: _Scalar) -> str:
+def _to_os_string(value: _Scalar) -> str:
     """Return an argument or a variable as text. Raises UnicodeEncodeError if no program could get it."""
-    os.fsencode(text := str(word))
+    os.fsencode(text := str(value))
     return text
 
 
-def _build_array(written: _RawTask) -> ArrayRange | None:
+def _build_array(raw: _RawTask) -> ArrayRange | None:
     """Read ``array``, a text or a list of indexes, or ``each``: a list of values, or an object with a list per name."""
-    if written.each is not None and written.array is not None:
+    if raw.each is not None and raw.array is not None:
         raise UsageError('"array" cannot be combined with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
-    if written.each is not None:
-        return ArrayRange.each(written.each, max_failures=written.max_failures, max_running=written.at_once)
-    indexes = ",".join(map(str, written.array)) if isinstance(written.array, list) else written.array
-    return parse_array(None if indexes is None else str(indexes), written.max_failures, written.at_once)
+    if raw.each is not None:
+        return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.at_once)
+    indexes = ",".join(map(str, raw.array)) if isinstance(raw.array, list) else raw.array
+    return parse_array(None if indexes is None else str(indexes), raw.max_failures, raw.at_once)

@@ -37,8 +37,8 @@ class TaskCommand(typer.core.TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Reject a repeated source of work, of which the parser would silently keep the last value."""
-        _, _, given = self.make_parser(ctx).parse_args(list(args))
-        for option, count in Counter[Any](given).items():
+        _, _, params = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter[Any](params).items():
             if count > 1 and _SINGLE_USE_OPTIONS.intersection(option.opts) and not ctx.resilient_parsing:
                 raise UsageError(
                     f"{option.opts[0]} can be given only once",
@@ -48,7 +48,7 @@ class TaskCommand(typer.core.TyperCommand):
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the groups of `_HELP_GROUPS`, and then all other options."""
-        rows = {one.opts[0]: row for one in self.get_params(ctx) if (row := one.get_help_record(ctx))}
+        rows = {param.opts[0]: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
         width = max(len(usage) for usage, _ in rows.values())
         groups = {
             title: [rows.pop(name) for name in names.split() if name in rows]
@@ -247,17 +247,19 @@ def with_task_options(command: _Command) -> _Command:
     typer reads the options of a command from its signature. So the signature gets one parameter for each field, and the
     command gets all their values as one object.
     """
-    *own, _ = inspect.signature(command).parameters.values()
-    declared = [
-        inspect.Parameter(one.name, inspect.Parameter.KEYWORD_ONLY, default=one.default, annotation=one.type)
-        for one in fields(TaskOptions)
-        if get_origin(one.type) is Annotated
+    *base_params, _ = inspect.signature(command).parameters.values()
+    params = [
+        inspect.Parameter(
+            field.name, inspect.Parameter.KEYWORD_ONLY, default=field.default, annotation=field.type
+        )
+        for field in fields(TaskOptions)
+        if get_origin(field.type) is Annotated
     ]
 
     @wraps(command)
-    async def with_options(*leading: Any, **values: Any) -> None:
-        task_options = TaskOptions(**{one.name: values.pop(one.name) for one in declared})
-        await command(*leading, **values, task_options=task_options)
+    async def with_options(*args: Any, **kwargs: Any) -> None:
+        task_options = TaskOptions(**{field.name: kwargs.pop(field.name) for field in params})
+        await command(*args, **kwargs, task_options=task_options)
 
-    vars(with_options)["__signature__"] = inspect.Signature([*own, *declared])
+    vars(with_options)["__signature__"] = inspect.Signature([*base_params, *params])
     return with_options

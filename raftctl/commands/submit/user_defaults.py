@@ -21,8 +21,8 @@ class UserDefaults:
         if options.address is None:
             self._defaults = task_defaults(options.cluster_name(), "")
         else:
-            found = find_endpoints(options.cluster, options.address)
-            self._defaults = task_defaults(found.cluster, found.join_file)
+            endpoints = find_endpoints(options.cluster, options.address)
+            self._defaults = task_defaults(endpoints.cluster, endpoints.join_file)
 
     def apply(self, submission: Submission) -> Submission:
         """Add each default that this task accepts. For example, one with input files accepts no directory."""
@@ -32,8 +32,8 @@ class UserDefaults:
             submission = self._replace_if_valid(submission, inherit_env=(*submission.inherit_env, pattern))
         return submission
 
-    def _replace_if_valid(self, submission: Submission, **change: object) -> Submission:
+    def _replace_if_valid(self, submission: Submission, **changes: object) -> Submission:
         with suppress(InvalidRequest):
-            self._client._surroundings.resolve_cwd(changed := replace(submission, **change))
-            return changed
+            self._client._surroundings.resolve_cwd(candidate := replace(submission, **changes))
+            return candidate
         return submission

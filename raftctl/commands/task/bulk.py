@@ -16,23 +16,23 @@ _CANCEL_BATCH_SIZE = 1_000  # how many tasks or jobs one request cancels
 
 async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
     """Cancel all tasks and jobs of this user that have not ended, or those of all owners."""
-    me = await client.whoami()
-    if all_owners and me.role != "operator":
+    caller = await client.whoami()
+    if all_owners and caller.role != "operator":
         raise Refused(
-            f"--all-owners needs the role operator, but you have the role {me.role}", "raftctl cancel all"
+            f"--all-owners needs the role operator, but you have the role {caller.role}", "raftctl cancel all"
         )
-    owner = "" if all_owners else me.owner
+    owner = "" if all_owners else caller.owner
     # For each job and task: whether it runs, and a number that is lower for newer ones.
-    found = {
+    sort_keys = {
         job.job_id: (job.running > 0, -job.first_task_id)
         async for job in client.jobs(unfinished=True, owner=owner)
     }
     async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):
-        if task.job_id not in found:
-            found[task.task_id] = task.state is TaskState.RUNNING, -parse_id(task.task_id)
+        if task.job_id not in sort_keys:
+            sort_keys[task.task_id] = task.state is TaskState.RUNNING, -parse_id(task.task_id)
     # The leader starts no task during a request, but it can between two. So cancel running work last, because that
     # frees slots. And cancel newer work first, because it may start when older work ends.
-    ids = sorted(found, key=found.__getitem__)
+    ids = sorted(sort_keys, key=sort_keys.__getitem__)
     replies: list[Affected] = []
     for start in range(0, len(ids), _CANCEL_BATCH_SIZE):
         replies += await client.cancel(*ids[start : start + _CANCEL_BATCH_SIZE])
@@ -40,9 +40,10 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
         show_cancelled(options, replies[::-1])
     else:
         output.notify(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
-    if left := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
+    if schedules := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
         output.notify(
-            options, f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(left)}"
+            options,
+            f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(schedules)}",
         )
 
 
@@ -51,25 +52,28 @@ def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
     show_affected(options, replies, "cancelled_count", _format_cancelled)
 
 
-def show_paused(options: GlobalOptions, replies: Sequence[Affected], word: str) -> None:
+def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str) -> None:
     """Print what was "paused" or "resumed", then raise the first error."""
 
-    def line(reply: Affected) -> str:
+    def format_line(reply: Affected) -> str:
         if not reply.count:
             return f"{reply.id} has already ended"
         text = (
-            f"{reply.id}: {pluralize(reply.count, 'task')} {word}"
+            f"{reply.id}: {pluralize(reply.count, 'task')} {action}"
             if is_job(reply.id)
-            else f"{reply.id} {word}"
+            else f"{reply.id} {action}"
         )
-        may_run = word == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
+        may_run = action == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
         return f"{text}; running tasks go on" if may_run else text
 
-    show_affected(options, replies, f"{word}_count", line)
+    show_affected(options, replies, f"{action}_count", format_line)
 
 
 def show_affected(
-    options: GlobalOptions, replies: Sequence[Affected], count: str, line: Callable[[Affected], str]
+    options: GlobalOptions,
+    replies: Sequence[Affected],
+    count_key: str,
+    format_line: Callable[[Affected], str],
 ) -> None:
     """Print what a command did to each task and job, then raise the first error.
 
@@ -80,9 +84,9 @@ def show_affected(
     replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
     output.emit(
         options,
-        output.unwrap_single([views.data.dump_affected(reply, count) for reply in replies]),
+        output.unwrap_single([views.data.dump_affected(reply, count_key) for reply in replies]),
         [reply.id for reply in replies if reply.error is None],
-        lambda: "\n".join(line(reply) for reply in replies if reply.error is None),
+        lambda: "\n".join(format_line(reply) for reply in replies if reply.error is None),
     )
     for reply in replies:
         if reply.error is not None:

@@ -84,25 +84,25 @@ async def list_(
       raftctl task list --since 1d --name 'exp*'
     """
     states, max_age_ms = _parse_states(state), None if since is None else parse_duration_ms(since)
-    chosen = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
+    targets = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
     if job:
-        chosen += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
+        targets += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
     owner = await resolve_owner(client, owner, mine=mine)
-    selection = TaskQuery(chosen, states, name, owner, stale, search, max_age_ms)
+    query = TaskQuery(targets, states, name, owner, stale, search, max_age_ms)
     if options.for_scripts or options.quiet:
-        await print_task_data(options, selection.tasks(client, limit))
+        await print_task_data(options, query.tasks(client, limit))
     else:
-        await print_task_table(options, client, selection, limit or DEFAULT_LIMIT)
+        await print_task_table(options, client, query, limit or DEFAULT_LIMIT)
 
 
-def _parse_states(options: list[str] | None) -> list[TaskState]:
+def _parse_states(values: list[str] | None) -> list[TaskState]:
     """Return the states that the values of ``--state`` name. Each value can be a list with commas."""
-    known = [one for one in TaskState if one is not TaskState.UNKNOWN]
-    words = [word for text in options or () for word in text.split(",")]
-    for word in words:
-        if word not in known:
-            raise UsageError(f"{word!r} is not a state of a task", f"one of: {', '.join(known)}")
-    return [TaskState(word) for word in words]
+    valid_states = [state for state in TaskState if state is not TaskState.UNKNOWN]
+    names = [name for text in values or () for name in text.split(",")]
+    for name in names:
+        if name not in valid_states:
+            raise UsageError(f"{name!r} is not a state of a task", f"one of: {', '.join(valid_states)}")
+    return [TaskState(name) for name in names]
 
 
 @app.command()
@@ -132,9 +132,9 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl wait last --timeout 10m
     """
-    ended = await wait_for_selectors(options, client, await selectors.resolve(client, ids, runs=True))
-    await emit_tasks(options, client, ended)
-    exit_if_failed(ended)
+    finished = await wait_for_selectors(options, client, await selectors.resolve(client, ids, runs=True))
+    await emit_tasks(options, client, finished)
+    exit_if_failed(finished)
 
 
 @app.command()
@@ -194,22 +194,26 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     """
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
-    found = [one async for _, one in read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))]
-    is_many = len(task_ids) > len(ids)
+    reports = [
+        report async for _, report in read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))
+    ]
+    is_grouped = len(task_ids) > len(ids)
     output.emit(
         options,
-        output.unwrap_single([views.data.dump_explanation(one) for one in found]),
-        dict.fromkeys(node.node for one in found for node in one.nodes if node.available),
+        output.unwrap_single([views.data.dump_explanation(report) for report in reports]),
+        dict.fromkeys(node.node for report in reports for node in report.nodes if node.available),
         lambda: (
-            views.tasks.render_reasons(found)
-            if is_many
-            else views.tasks.stack([views.tasks.render_explanation(one) for one in found])
+            views.tasks.render_reasons(reports)
+            if is_grouped
+            else views.tasks.stack([views.tasks.render_explanation(report) for report in reports])
         ),
         brief=lambda: (
-            views.tasks.render_reasons(found) if is_many else "\n".join(one.summary for one in found)
+            views.tasks.render_reasons(reports)
+            if is_grouped
+            else "\n".join(report.summary for report in reports)
         ),
     )
-    if not is_many:
+    if not is_grouped:
         raise_if_missing(task_ids, tasks)
     elif missing := len(task_ids) - len(tasks):
         output.notify(
@@ -243,12 +247,12 @@ async def retry(
     Examples:
       raftctl retry j1 --failed && raftctl wait last
     """
-    chosen = await resolve_newest(options, client, ids, own=True)
-    if failed and (tasks := [ident for ident in chosen if not is_job(ident)]):
+    targets = await resolve_newest(options, client, ids, own=True)
+    if failed and (tasks := [ident for ident in targets if not is_job(ident)]):
         raise UsageError(f"--failed is for jobs, and {tasks[0]} is a task", "raftctl retry j1 --failed")
     accepted: dict[str, Accepted] = {}
     try:
-        for ident in chosen:
+        for ident in targets:
             accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
             if note := accepted[ident].note:
                 output.notify(options, f"note: {note}")
@@ -258,22 +262,27 @@ async def retry(
                 options,
                 output.unwrap_single(
                     [
-                        views.data.dump_accepted(new) | {"retry_of": old, "revived": list(new.revived)}
-                        for old, new in accepted.items()
+                        views.data.dump_accepted(reply)
+                        | {"retry_of": original, "revived": list(reply.revived)}
+                        for original, reply in accepted.items()
                     ]
                 ),
-                [ident for new in accepted.values() for ident in (new.job_id or new.task_id, *new.revived)],
-                lambda: "\n".join(_format_retry(old, new) for old, new in accepted.items()),
+                [
+                    ident
+                    for reply in accepted.values()
+                    for ident in (reply.job_id or reply.task_id, *reply.revived)
+                ],
+                lambda: "\n".join(_format_retry(original, reply) for original, reply in accepted.items()),
             )
 
 
-def _format_retry(old: str, new: Accepted) -> str:
-    text = f"{format_submitted(new)}; {old} again"
-    if not new.revived:
+def _format_retry(original: str, reply: Accepted) -> str:
+    text = f"{format_submitted(reply)}; {original} again"
+    if not reply.revived:
         return text
-    first, *others = new.revived
+    first, *rest = reply.revived
     return (
-        f"{text}\nsubmitted {first}{f'-{others[-1]}' if others else ''}; what was cancelled because of {old}"
+        f"{text}\nsubmitted {first}{f'-{rest[-1]}' if rest else ''}; what was cancelled because of {original}"
     )
 
 
@@ -302,11 +311,14 @@ async def purge(
         raise UsageError("give either task ids or --older-than", "raftctl task purge --older-than 1h")
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
-    chosen = await resolve_ids(client, ids or (), own=True)
-    chosen += [
-        one for ident in chosen if is_job(ident) for one in await _find_standalone_retries(client, ident)
+    targets = await resolve_ids(client, ids or (), own=True)
+    targets += [
+        retry_id
+        for ident in targets
+        if is_job(ident)
+        for retry_id in await _find_standalone_retries(client, ident)
     ]
-    purged = await client.purge(*dict.fromkeys(chosen), older_than_ms=age_ms, states=states)
+    purged = await client.purge(*dict.fromkeys(targets), older_than_ms=age_ms, states=states)
     output.emit(
         options,
         {
@@ -329,12 +341,12 @@ async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str
     replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
     if (replaced or job.reused_count) and (count := job.total - job.ended):
         raise Rejected(f"{count} tasks of job {job_id} have not ended", f"raftctl wait {job_id}")
-    found: list[str] = []
+    retry_ids: list[str] = []
     while replaced:
         tasks = [task async for task in client.tasks(task_ids=list(replaced))]
-        found += [task.task_id for task in tasks if task.job_id is None]
+        retry_ids += [task.task_id for task in tasks if task.job_id is None]
         replaced = {task.replaced_by for task in tasks if task.replaced_by}
-    return found
+    return retry_ids
 
 
 @app.command()
@@ -367,17 +379,17 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        chosen = await resolve_last_runs(
+        targets = await resolve_last_runs(
             client, await resolve_ids(client, ids or [selectors.LAST], runs=True)
         )
         if follow:
             await follow_tasks(
-                options, client, await resolve_ids(client, chosen, IdKind.TASKS), attempt, tail
+                options, client, await resolve_ids(client, targets, IdKind.TASKS), attempt, tail
             )
-        elif failed or len(chosen) > 1 or is_job(chosen[0]):
-            await print_outputs(options, client, chosen, attempt, tail, failed_only=failed)
+        elif failed or len(targets) > 1 or is_job(targets[0]):
+            await print_outputs(options, client, targets, attempt, tail, failed_only=failed)
         else:
-            await print_output(options, client, chosen[0], attempt, tail=tail)
+            await print_output(options, client, targets[0], attempt, tail=tail)
 
 
 @app.command()
@@ -449,14 +461,14 @@ async def priority(
     Examples:
       raftctl task priority t17 j3 10
     """
-    for one in ids:
-        if one.startswith("-"):
-            raise UsageError(f"no such option: {one}", "raftctl task priority --help")
+    for arg in ids:
+        if arg.startswith("-"):
+            raise UsageError(f"no such option: {arg}", "raftctl task priority --help")
 
-    def line(reply: Affected) -> str:
+    def format_line(reply: Affected) -> str:
         if is_job(reply.id):
             return f"{reply.id}: {pluralize(reply.count, 'task')} changed to priority {number}"
         return f"{reply.id} has priority {number}"
 
     replies = await client.set_priority(*ids, priority=number)
-    show_affected(options, replies, "changed_count", line)
+    show_affected(options, replies, "changed_count", format_line)

@@ -61,33 +61,33 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job info last
     """
-    chosen = await resolve_ids(client, ids, IdKind.JOBS)
-    found = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in chosen]
-    await _emit_details(options, client, chosen, found)
+    targets = await resolve_ids(client, ids, IdKind.JOBS)
+    items = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in targets]
+    await _emit_details(options, client, targets, items)
 
 
 async def _emit_details(
-    options: GlobalOptions, client: AsyncClient, ids: list[str], found: Sequence[Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: list[str], items: Sequence[Task | Job]
 ) -> None:
     """Print the details of jobs, and of tasks that are not part of a job."""
-    values = []
+    documents = []
     details: list[Any] = []
-    for one in found:
-        if isinstance(one, Task):
-            values.append(views.data.dump_task(one))
-            details.append(views.tasks.render_task(one, now_ms(one.read)))
+    for item in items:
+        if isinstance(item, Task):
+            documents.append(views.data.dump_task(item))
+            details.append(views.tasks.render_task(item, now_ms(item.read)))
         else:
-            failures = await fetch_failures(client, one)
-            values.append(
-                views.data.dump_job(one)
+            failures = await fetch_failures(client, item)
+            documents.append(
+                views.data.dump_job(item)
                 | {
-                    "args": list(one.args),
-                    "evicted_count": one.evicted_count,
-                    "failures": [views.data.dump_failures(why) for why in failures],
+                    "args": list(item.args),
+                    "evicted_count": item.evicted_count,
+                    "failures": [views.data.dump_failures(group) for group in failures],
                 }
             )
-            details.append(views.tasks.render_job(one, now_ms(one.read), failures))
-    output.emit(options, output.unwrap_single(values), ids, lambda: views.tasks.stack(details))
+            details.append(views.tasks.render_job(item, now_ms(item.read), failures))
+    output.emit(options, output.unwrap_single(documents), ids, lambda: views.tasks.stack(details))
 
 
 @app.command()
@@ -99,17 +99,17 @@ async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job wait last --timeout 1h
     """
-    found = []
-    for one in await selectors.resolve(client, ids, runs=True, prefer_jobs=True):
-        found += (
-            [one]
-            if one.name
-            else await selectors.resolve(client, await resolve_ids(client, one.ids, IdKind.JOBS))
+    resolutions = []
+    for resolution in await selectors.resolve(client, ids, runs=True, prefer_jobs=True):
+        resolutions += (
+            [resolution]
+            if resolution.name
+            else await selectors.resolve(client, await resolve_ids(client, resolution.ids, IdKind.JOBS))
         )
-    ended = await wait_for_selectors(options, client, found)
+    finished = await wait_for_selectors(options, client, resolutions)
     if options.for_scripts or options.quiet:
-        await _emit_details(options, client, list(map(selectors.get_id, ended)), ended)
-    exit_if_failed(ended)
+        await _emit_details(options, client, list(map(selectors.get_id, finished)), finished)
+    exit_if_failed(finished)
 
 
 @app.command()
@@ -121,5 +121,5 @@ async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     Examples:
       raftctl job cancel last
     """
-    replies = await selectors.cancel(client, ids, lambda found: client.cancel(*found), prefer_jobs=True)
-    show_cancelled(options, [reply for of_word in replies for reply in of_word])
+    replies = await selectors.cancel(client, ids, lambda targets: client.cancel(*targets), prefer_jobs=True)
+    show_cancelled(options, [reply for batch in replies for reply in batch])

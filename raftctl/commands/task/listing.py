@@ -56,13 +56,13 @@ class TaskQuery:
             async for task in self._fetch(client, self.ids[0] if self.ids else "", None):
                 yield task
             return
-        found = {
+        tasks_by_id = {
             parse_id(task.task_id): task
             for ident in self.ids or [""]
             async for task in self._fetch(client, ident, limit)
         }
-        for number in sorted(found)[-(limit or len(found)) :]:
-            yield found[number]
+        for task_id in sorted(tasks_by_id)[-(limit or len(tasks_by_id)) :]:
+            yield tasks_by_id[task_id]
 
     async def _fetch(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
         """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
@@ -105,31 +105,29 @@ async def print_task_data(options: GlobalOptions, tasks: AsyncIterator[Task]) ->
 
 def _print_csv(rows: Sequence[dict[str, object]]) -> None:
     names = list(dict.fromkeys([*views.data.CSV_COLUMNS, *(name for row in rows for name in row)]))
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
+    buffer = io.StringIO()
+    writer = csv.writer(buffer, lineterminator="\n")
     for cells in (names, *(map(row.get, names) for row in rows)):
         writer.writerow(_escape_cell(cell) if isinstance(cell, str) else cell for cell in cells)
-    output.write_data(text.getvalue())
+    output.write_data(buffer.getvalue())
 
 
 def _escape_cell(cell: str) -> str:
     """Escape what could control a terminal. CSV can contain tabs and line breaks."""
-    return re.sub(r"[^\t\n]+", lambda found: sanitize(found[0]), from_utf8(cell))
+    return re.sub(r"[^\t\n]+", lambda match: sanitize(match[0]), from_utf8(cell))
 
 
-async def print_task_table(
-    options: GlobalOptions, client: AsyncClient, selection: TaskQuery, limit: int
-) -> None:
+async def print_task_table(options: GlobalOptions, client: AsyncClient, query: TaskQuery, limit: int) -> None:
     """Print a line for each of the newest tasks, and say if there are older ones."""
-    found = [task async for task in selection.tasks(client, limit + 1)]
-    if not found:
-        stale = " (STALE: this node may not know the latest ones)" if selection.stale else ""
+    matches = [task async for task in query.tasks(client, limit + 1)]
+    if not matches:
+        stale = " (STALE: this node may not know the latest ones)" if query.stale else ""
         output.notify(options, f"no tasks{stale}")
         return
-    tasks, read = found[-limit:], found[0].read
+    tasks, read = matches[-limit:], matches[0].read
     console, width = output.make_console(), output.stdout_width()
     owner_width = views.tasks.measure_owners(tasks)
-    if selection.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
+    if query.states in ([TaskState.FAILED], [TaskState.CANCELLED]):
         if (warning := views.style.render_staleness(read)) is not None:
             console.print(warning)
         lines = list(views.failures.render_rows(tasks, width, owner_width))
@@ -138,5 +136,5 @@ async def print_task_table(
         lines = [views.tasks.render_row(task, now_ms(read), width, owner_width) for task in tasks]
     for line in lines:
         console.print(line, soft_wrap=True)
-    if len(found) > limit:
+    if len(matches) > limit:
         output.notify(options, f"there are older tasks: use --limit {limit * 10}, or -o json for all")

@@ -31,9 +31,9 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
             f"raftctl result {tasks[0].task_id} -o {options.output_file}",
         )
     # For a single task that has failed, `result` raises an error with its reason.
-    wanted = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
+    readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results = {}
-    async for task, content in read_each(wanted, client.result):
+    async for task, content in read_each(readable, client.result):
         with interrupts.interruptible():  # the program that reads stdout may be slow
             if options.for_scripts:
                 results[task.task_id] = views.data.dump_result(TaskResult(inline=content, blob=None))
@@ -97,21 +97,19 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
                 f"{succeeded[0].task_id} has returned no files",
                 "raftctl run --out 'frame_*.png' ... collects files",
             )
-        downloads = Downloader(options, client, into, None)
+        downloader = Downloader(options, client, into, None)
         for task in succeeded:  # before anything is written
-            downloads.check(task)
-        written = {task.task_id: [str(path) for path in await downloads.save(task)] for task in succeeded}
+            downloader.validate(task)
+        files = {task.task_id: [str(path) for path in await downloader.save(task)] for task in succeeded}
         output.emit(
             options,
-            output.unwrap_single(
-                [{"task_id": task_id, "files": paths} for task_id, paths in written.items()]
-            ),
-            [path for paths in written.values() for path in paths],
-            downloads.summary,
+            output.unwrap_single([{"task_id": task_id, "files": paths} for task_id, paths in files.items()]),
+            [path for paths in files.values() for path in paths],
+            downloader.format_summary,
         )
     _raise_if_failed(tasks, "no output files, because only tasks that succeed return files")
 
 
-def _raise_if_failed(tasks: Sequence[Task], lack: str) -> None:
+def _raise_if_failed(tasks: Sequence[Task], problem: str) -> None:
     if failed := [task.task_id for task in tasks if task.state is not TaskState.SUCCEEDED]:
-        raise TaskFailed(f"{format_subject(failed)} {lack}", f"raftctl task info {failed[0]}")
+        raise TaskFailed(f"{format_subject(failed)} {problem}", f"raftctl task info {failed[0]}")

@@ -14,14 +14,14 @@ T = TypeVar("T")
 
 async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: bool = False) -> list[Task]:
     """Return those of the tasks that have a record, in this order. Raises TaskNotFound if none has one."""
-    found = {
+    tasks_by_id = {
         task.task_id: task
         for start in range(0, len(task_ids), PAGE_SIZE)
         async for task in client.tasks(task_ids=task_ids[start : start + PAGE_SIZE], stale=stale)
     }
-    if not found:
+    if not tasks_by_id:
         return [await client.task(task_id, stale=stale) for task_id in task_ids]  # the node says why
-    return [found[task_id] for task_id in task_ids if task_id in found]
+    return [tasks_by_id[task_id] for task_id in task_ids if task_id in tasks_by_id]
 
 
 def raise_if_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
@@ -32,15 +32,15 @@ def raise_if_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
 
 def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
     """Return a message about the ids that are not among `tasks`; empty if there are none."""
-    found = {task.task_id for task in tasks}
-    missing = [task_id for task_id in task_ids if task_id not in found]
+    present_ids = {task.task_id for task in tasks}
+    missing = [task_id for task_id in task_ids if task_id not in present_ids]
     return f"{format_subject(missing)} no record: not created yet, {EVICTED}" if missing else ""
 
 
 def format_subject(task_ids: Sequence[str]) -> str:
     """Return the beginning of a sentence: ``t3 has``, or ``t3 and 2 other tasks have``."""
-    first, *others = task_ids
-    return f"{first} and {pluralize(len(others), 'other task')} have" if others else f"{first} has"
+    first, *rest = task_ids
+    return f"{first} and {pluralize(len(rest), 'other task')} have" if rest else f"{first} has"
 
 
 async def read_each(
@@ -55,5 +55,5 @@ async def read_each(
             reads = [
                 (task, group.create_task(read(task))) for task in tasks[start : start + MAX_CONCURRENT_READS]
             ]
-        for task, reading in reads:
-            yield task, reading.result()
+        for task, future in reads:
+            yield task, future.result()

@@ -42,8 +42,8 @@ class Downloader:
         self._submission = submission
         array = submission.array if submission and into else None
         self._indexes = frozenset(array.indexes if array else [None])
-        self.earlier: Mapping[str, int | None] = {}
-        self.done: set[str] = set()
+        self.reused_indexes: Mapping[str, int | None] = {}
+        self.succeeded_ids: set[str] = set()
         self._preserved_paths: set[Path] = set()
         self._writers: dict[Path, str] = {}
         self._saved_tasks: list[Task] = []
@@ -54,22 +54,22 @@ class Downloader:
     def _resolve_destination(self, task: Task) -> Destination:
         if self._submission is None:
             return Destination.from_record(self._into, task)
-        index = self.earlier.get(task.task_id, task.array_index)
+        index = self.reused_indexes.get(task.task_id, task.array_index)
         if index not in self._indexes:
             raise CliError(f"{task.task_id} has the index {index}, which this command has not submitted")
         return Destination.from_submission(self._into, self._submission, index, task.task_id)
 
     def _claim_path(self, task: Task, directory: Path, name: str) -> None:
         """Note that a task writes a file. Raises CliError if another task has returned a file for the same path."""
-        if (other := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
-            apart = shlex.quote(os.path.join(self._into, "{}"))
+        if (writer := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
+            per_task_dir = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
-                f"{other} and {task.task_id} have both returned {sanitize(name)}",
-                f"raftctl result {task.job_id or f'{other},{task.task_id}'} --into {apart}, "
+                f"{writer} and {task.task_id} have both returned {sanitize(name)}",
+                f"raftctl result {task.job_id or f'{writer},{task.task_id}'} --into {per_task_dir}, "
                 "which makes a directory for each task",
             )
 
-    def check(self, task: Task) -> None:
+    def validate(self, task: Task) -> None:
         """Raise what `save` would raise for the names in a record. The files in a directory are known only later."""
         destination = self._resolve_destination(task)
         for name in task.output_files:
@@ -80,27 +80,27 @@ class Downloader:
         """Write the files of a task that has succeeded, and return their paths."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
-        destination.preserve_edits = task.task_id in self.done
+        destination.preserve_edits = task.task_id in self.succeeded_ids
         paths = await self._client.download_files(task, destination, check=claim)
         self._preserved_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
             output.notify(self._options, f"note: {text}; to get that, delete the file and repeat the command")
-        if left_out := destination.skipped:
-            text = f"{task.task_id} has returned {sanitize(min(left_out))}, which --out does not name"
-            if task.task_id not in self.earlier:
+        if skipped := destination.skipped:
+            text = f"{task.task_id} has returned {sanitize(min(skipped))}, which --out does not name"
+            if task.task_id not in self.reused_indexes:
                 raise CliError(text)
             self._skip_notes.append(text)  # the earlier command may have had a further --out
         if destination.missing:
             raise CliError(
                 f"{task.task_id} has returned nothing for --out {sanitize(destination.missing[0])}"
             )
-        written = {
+        files = {
             name: ref
             for name, ref in task.output_files.items()
-            if name not in left_out and destination.directory / name not in self._preserved_paths
+            if name not in skipped and destination.directory / name not in self._preserved_paths
         }
-        self._saved_tasks.append(replace(task, output_files=written))
+        self._saved_tasks.append(replace(task, output_files=files))
         return paths
 
     async def fetch(self, task: Task) -> None:
@@ -109,16 +109,16 @@ class Downloader:
             self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return
-        again = (
+        hint = (
             f"raftctl result {task.job_id or task.task_id} --into {shlex.quote(os.path.join(self._into, ''))}"
         )
         try:
             await self.save(task)
         except asyncio.CancelledError:
-            output.notify(self._options, f"not all files were written; to get them: {again}")
+            output.notify(self._options, f"not all files were written; to get them: {hint}")
             raise
         except OSError as error:
-            self._failures.append(CliError(format_os_error(error), again))
+            self._failures.append(CliError(format_os_error(error), hint))
         except RaftdError as error:
             self._failures.append(CliError(error.message, error.try_))
         else:
@@ -129,7 +129,7 @@ class Downloader:
     def finish(self) -> None:
         """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
         if self._saved_tasks:
-            output.notify(self._options, self.summary())
+            output.notify(self._options, self.format_summary())
         if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
             output.notify(self._options, f"note: {text}; to get them, run it again with --out NAME")
@@ -140,13 +140,13 @@ class Downloader:
             first, tasks = self._failures[0], pluralize(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
 
-    def summary(self) -> str:
+    def format_summary(self) -> str:
         """Return how many files were written, and where."""
-        place = "this directory" if self._into == os.curdir else sanitize(self._into)
+        location = "this directory" if self._into == os.curdir else sanitize(self._into)
         # An archive is one blob with many files.
         counts = Counter(
             task_id for path, task_id in self._writers.items() if path not in self._preserved_paths
         )
         count = sum(counts[task.task_id] for task in self._saved_tasks)
         saved = [] if self._preserved_paths and not count else self._saved_tasks
-        return f"wrote {views.tasks.summarize_files(saved, count)} to {place}"
+        return f"wrote {views.tasks.summarize_files(saved, count)} to {location}"

@@ -61,9 +61,9 @@ class Printer:
         await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, self._write, chunk)
 
     def _write(self, chunk: LogChunk) -> None:
-        new = chunk if self.transcript is None else self.transcript.feed(chunk)
-        if new is not None:
-            self._writer.write(new)
+        unseen = chunk if self.transcript is None else self.transcript.feed(chunk)
+        if unseen is not None:
+            self._writer.write(unseen)
 
 
 class TaskWatch:
@@ -79,23 +79,23 @@ class TaskWatch:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def wait_until(self, holds: Callable[[Task], bool]) -> Task:
-        """Wait until the task meets a condition. `holds` returns whether it does. Return the task."""
-        while not holds(self.task):
+    async def wait_until(self, predicate: Callable[[Task], bool]) -> Task:
+        """Wait until the task meets a condition. `predicate` returns whether it does. Return the task."""
+        while not predicate(self.task):
             await self._changed.wait()
         return self.task
 
     def attempt(self, number: int) -> Attempt | None:
         """Return an attempt; None if it has not begun, or if the cluster has forgotten it."""
-        return next((one for one in self.task.attempts if one.number == number), None)
+        return next((attempt for attempt in self.task.attempts if attempt.number == number), None)
 
     def outcome(self, number: int) -> AttemptOutcome:
         """Return how an attempt has ended; RUNNING if it has not, also if it has not begun."""
-        if (found := self.attempt(number)) is not None:
-            return found.outcome
+        if (attempt := self.attempt(number)) is not None:
+            return attempt.outcome
         last = self.task.last_attempt
-        is_forgotten = self.task.state.terminal or (last is not None and last.number > number)
-        return AttemptOutcome.LOST if is_forgotten else AttemptOutcome.RUNNING
+        is_evicted = self.task.state.terminal or (last is not None and last.number > number)
+        return AttemptOutcome.LOST if is_evicted else AttemptOutcome.RUNNING
 
     async def wait_finished(self, number: int) -> None:
         """Wait until an attempt has ended."""
@@ -110,7 +110,7 @@ class TaskWatch:
 async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
     """Watch a task until the block ends. If the connection to the cluster is lost, try again."""
     watch = TaskWatch(await client.task(task_id))
-    loop, later = asyncio.get_running_loop(), contextlib.ExitStack()
+    loop, notice_timer = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
         if watch.task.state.terminal:
@@ -118,10 +118,10 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
         changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
         async with aclosing(changes) as batches:
             async for batch in batches:
-                later.close()  # cancels the message about the last interruption
+                notice_timer.close()  # cancels the message about the last interruption
                 if batch.interruption is not None:
                     text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
-                    later.callback(
+                    notice_timer.callback(
                         loop.call_later(_RECONNECT_NOTICE_DELAY_S, output.notify, options, text).cancel
                     )
                 for change in batch.changes:
@@ -132,7 +132,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                         watch.update(await client.task(task_id))
                         break
 
-    with later:
+    with notice_timer:
         async with background_task(receive()):
             yield watch
 
@@ -174,25 +174,27 @@ async def follow_task(
     """
     if transcript is not None:
         transcript.skipped = redirected_streams(watch.task)
-    shown = 0
+    last_printed = 0
     if tail is not None:
-        shown = max((one.number for one in watch.task.attempts if not one.reserved), default=1) - 1
+        last_printed = (
+            max((prior.number for prior in watch.task.attempts if not prior.reserved), default=1) - 1
+        )
     while True:
-        task = await _wait_for_attempt(options, client, watch, shown)
-        attempt = _next_attempt(task, shown)
+        task = await _wait_for_attempt(options, client, watch, last_printed)
+        attempt = _next_attempt(task, last_printed)
         if attempt is None:
             return task
-        if again := _describe_rerun(watch.attempt(shown), attempt):
-            output.notify(options, f"{task.task_id}: {again}")
+        if notice := _describe_rerun(watch.attempt(last_printed), attempt):
+            output.notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
             await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
-        shown = attempt.number
+        last_printed = attempt.number
         try:
-            await _follow_attempt(options, client, watch, shown, tail, Printer(transcript))
+            await _follow_attempt(options, client, watch, last_printed, tail, Printer(transcript))
         except BaseException:  # includes the cancellation after a signal or a closed pipe
             if transcript is not None:
-                await _release_output(client, task.task_id, shown)
+                await _release_output(client, task.task_id, last_printed)
             raise
         tail = None
 
@@ -204,21 +206,23 @@ async def _release_output(client: AsyncClient, task_id: str, attempt: int) -> No
             await client.release_output(task_id, attempt)
 
 
-def _next_attempt(task: Task, shown: int) -> Attempt | None:
-    return next((one for one in task.attempts if one.number > shown and not one.reserved), None)
+def _next_attempt(task: Task, last_printed: int) -> Attempt | None:
+    return next(
+        (attempt for attempt in task.attempts if attempt.number > last_printed and not attempt.reserved), None
+    )
 
 
-def _describe_rerun(last: Attempt | None, attempt: Attempt) -> str:
+def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
     """Return why a task runs again, and where; empty if no earlier attempt has run."""
-    if last is None or last.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
+    if previous is None or previous.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
         return ""
-    if last.outcome is AttemptOutcome.LOST:
-        return f"the connection to {last.node} is lost, so it runs again on {attempt.node}"
-    return f"attempt {last.number} {last.outcome}, so it runs again on {attempt.node}"
+    if previous.outcome is AttemptOutcome.LOST:
+        return f"the connection to {previous.node} is lost, so it runs again on {attempt.node}"
+    return f"attempt {previous.number} {previous.outcome}, so it runs again on {attempt.node}"
 
 
 async def _wait_for_attempt(
-    options: GlobalOptions, client: AsyncClient, watch: TaskWatch, shown: int
+    options: GlobalOptions, client: AsyncClient, watch: TaskWatch, last_printed: int
 ) -> Task:
     """Wait until a new attempt has started, or the task has ended. Return the task.
 
@@ -226,48 +230,48 @@ async def _wait_for_attempt(
         shown: the number of the last attempt whose output was printed; 0 if there is none.
     """
 
-    def begun(task: Task) -> bool:
-        return task.state.terminal or _next_attempt(task, shown) is not None
+    def is_ready(task: Task) -> bool:
+        return task.state.terminal or _next_attempt(task, last_printed) is not None
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_PENDING_NOTICE_DELAY_S):
-            return await watch.wait_until(begun)
+            return await watch.wait_until(is_ready)
     task_id = watch.task.task_id
     with contextlib.suppress(errors.Unavailable):  # `watch_task` reports a lost connection
         explanation = await client.explain(task_id)
-        if not begun(explanation.task):
+        if not is_ready(explanation.task):
             await report_pending(options, client, explanation)
-    return await watch.wait_until(begun)
+    return await watch.wait_until(is_ready)
 
 
 async def _follow_attempt(
     options: GlobalOptions,
     client: AsyncClient,
     watch: TaskWatch,
-    number: int,
+    attempt_no: int,
     tail: int | None,
     printer: Printer,
 ) -> None:
     """Print the output of an attempt until it has ended or its node is lost."""
-    ends = [asyncio.create_task(_print_attempt(options, client, watch, number, tail, printer))]
-    if watch.outcome(number) is AttemptOutcome.RUNNING:
+    waiters = [asyncio.create_task(_print_attempt(options, client, watch, attempt_no, tail, printer))]
+    if watch.outcome(attempt_no) is AttemptOutcome.RUNNING:
         # The client would try for a long time to read the rest of the output from a lost node.
-        ends.append(asyncio.create_task(watch.wait_lost(number)))
+        waiters.append(asyncio.create_task(watch.wait_lost(attempt_no)))
     try:
-        done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        for one in done:
-            one.result()
+        done, _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        for waiter in done:
+            waiter.result()
     finally:
-        for one in ends:
-            one.cancel()
-        await asyncio.gather(*ends, return_exceptions=True)
+        for waiter in waiters:
+            waiter.cancel()
+        await asyncio.gather(*waiters, return_exceptions=True)
 
 
 async def _print_attempt(
     options: GlobalOptions,
     client: AsyncClient,
     watch: TaskWatch,
-    number: int,
+    attempt_no: int,
     tail: int | None,
     printer: Printer,
 ) -> None:
@@ -275,28 +279,28 @@ async def _print_attempt(
     task_id, seen, transcript = watch.task.task_id, OutputCursor(), printer.transcript
     if tail is not None:
         with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
-            existing = [chunk async for chunk in client.logs(task_id, attempt=number)]
-            for chunk in last_lines([one for chunk in existing if (one := seen.advance(chunk))], tail):
+            existing = [chunk async for chunk in client.logs(task_id, attempt=attempt_no)]
+            for chunk in last_lines([part for chunk in existing if (part := seen.advance(chunk))], tail):
                 await printer.write(chunk)
     # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
-    consume = transcript is not None and watch.outcome(number) is not AttemptOutcome.LOST
-    pause, lost_at_s = ExponentialBackoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), None
+    consume = transcript is not None and watch.outcome(attempt_no) is not AttemptOutcome.LOST
+    backoff, lost_at_s = ExponentialBackoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), None
 
     def on_interruption(_: str) -> None:
         nonlocal lost_at_s
-        node = "its node" if (attempt := watch.attempt(number)) is None else attempt.node
+        node = "its node" if (attempt := watch.attempt(attempt_no)) is None else attempt.node
         if lost_at_s is None:
             lost_at_s = time.monotonic()
             output.notify(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
-        has_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
-        if has_ended and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
+        is_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
+        if is_finished and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
             raise errors.LogsGone(f"{node} has the rest, but does not answer")
 
     while True:
-        had_ended = watch.outcome(number) is not AttemptOutcome.RUNNING
-        missing = ""
+        was_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
+        read_error = ""
         logs = client.logs(
-            task_id, attempt=number, follow=True, consume=consume, on_interruption=on_interruption
+            task_id, attempt=attempt_no, follow=True, consume=consume, on_interruption=on_interruption
         )
         try:
             async with aclosing(logs) as chunks:
@@ -305,16 +309,16 @@ async def _print_attempt(
                     if (fresh := seen.advance(chunk)) is not None:
                         await printer.write(fresh)
         except (errors.LogsGone, errors.Unavailable) as error:
-            missing = error.message  # perhaps the attempt has not begun yet
+            read_error = error.message  # perhaps the attempt has not begun yet
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause.next_delay()):
-                await watch.wait_finished(number)
+            async with asyncio.timeout(backoff.next_delay()):
+                await watch.wait_finished(attempt_no)
         # If the attempt has ended after a request that failed, its output may be there now. So ask again.
-        if had_ended or (not missing and watch.outcome(number) is not AttemptOutcome.RUNNING):
+        if was_finished or (not read_error and watch.outcome(attempt_no) is not AttemptOutcome.RUNNING):
             break
-    attempt = watch.attempt(number)
-    if missing and attempt is not None and attempt.started_at_ms is not None:
+    attempt = watch.attempt(attempt_no)
+    if read_error and attempt is not None and attempt.started_at_ms is not None:
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
-            transcript.mark_incomplete(missing)
+            transcript.mark_incomplete(read_error)
         else:
-            output.notify(options, f"the rest of the output cannot be read: {missing}")
+            output.notify(options, f"the rest of the output cannot be read: {read_error}")

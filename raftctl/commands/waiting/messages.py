@@ -24,8 +24,8 @@ def format_submitted(accepted: Accepted) -> str:
     """Return the ids that a submission got: ``submitted t3``, or ``submitted j1: 20 tasks, t1 to t20``."""
     if not accepted.job_id:
         return f"submitted {accepted.task_id}"
-    first, *others = accepted.task_ids
-    tasks = f"{len(accepted.task_ids)} tasks, {first} to {others[-1]}" if others else f"1 task, {first}"
+    first, *rest = accepted.task_ids
+    tasks = f"{len(accepted.task_ids)} tasks, {first} to {rest[-1]}" if rest else f"1 task, {first}"
     return f"submitted {accepted.job_id}: {tasks}"
 
 
@@ -34,16 +34,18 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
 
     The error names the task or job, so that the user waits for it and does not submit it again.
     """
-    wait = f"raftctl wait {ident}"
+    hint = f"raftctl wait {ident}"
     if isinstance(error, OSError):
-        return CliError(f"{ident} was submitted, but then this failed: {format_os_error(error)}", wait)
-    named = re.search(rf"\b{ident}\b", error.message) is not None
-    message = error.message if named else f"{ident} was submitted, but then this failed: {error.message}"
-    return CliError(message, error.try_ or wait, error.exit_code)
+        return CliError(f"{ident} was submitted, but then this failed: {format_os_error(error)}", hint)
+    mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
+    message = (
+        error.message if mentions_id else f"{ident} was submitted, but then this failed: {error.message}"
+    )
+    return CliError(message, error.try_ or hint, error.exit_code)
 
 
 def timeout_error(
-    ident: str, timeout_s: float | None, *, others: int = 0, follows: bool = True
+    ident: str, timeout_s: float | None, *, other_count: int = 0, follow: bool = True
 ) -> WaitTimedOut:
     """Return the error for a task or job that has not ended within ``--timeout``.
 
@@ -51,18 +53,18 @@ def timeout_error(
         others: how many other tasks and jobs have not ended either.
         follows: whether the command has printed the output.
     """
-    left = f"{ident} and {others} more are" if others else f"{ident} is"
-    again = f"raftctl logs -f {ident}" if follows else f"raftctl wait {ident}"
-    return WaitTimedOut(f"timed out after {timeout_s:g} s; {left} still in the cluster", again)
+    subject = f"{ident} and {other_count} more are" if other_count else f"{ident} is"
+    hint = f"raftctl logs -f {ident}" if follow else f"raftctl wait {ident}"
+    return WaitTimedOut(f"timed out after {timeout_s:g} s; {subject} still in the cluster", hint)
 
 
 def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
     """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
     if not ids:
         return
-    shown = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
+    preview = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.notify(options, f"{shown} {verb} in the cluster; to cancel: raftctl cancel {shown}")
+    output.notify(options, f"{preview} {verb} in the cluster; to cancel: raftctl cancel {preview}")
 
 
 def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
@@ -98,7 +100,7 @@ async def warn_unschedulable(
     client: AsyncClient,
     submitted: Iterable[tuple[Submission, str]],
     *,
-    waits: bool = False,
+    will_wait: bool = False,
 ) -> None:
     """Print a note for each submitted task that no node can run, that is paused, or that was cancelled at once.
 
@@ -111,45 +113,49 @@ async def warn_unschedulable(
     """
     if options.quiet:
         return
-    needs: dict[tuple[object, ...], str] = {}
+    samples: dict[tuple[object, ...], str] = {}
     for submission, task_id in submitted:
-        wanted = (
+        requirements = (
             submission.kind,
             frozenset(submission.require.items()),
             (submission.slots, submission.cpus, submission.mem, submission.gpus),
             tuple(submission.after),
         )
-        needs.setdefault(wanted, task_id)
+        samples.setdefault(requirements, task_id)
     try:
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
-            found = [await client.explain(task_id) for task_id in list(needs.values())[:MAX_EXPLANATIONS]]
+            explanations = [
+                await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]
+            ]
     except (RaftdError, TimeoutError):
         return
-    for explanation in found:
-        if explanation.task.state is TaskState.CANCELLED and not waits:
+    for explanation in explanations:
+        if explanation.task.state is TaskState.CANCELLED and not will_wait:
             output.notify(options, f"note: {views.tasks.format_outcome(explanation.task)}")
         elif explanation.task.paused or (
-            explanation.nodes and not any(one.fits for one in explanation.nodes)
+            explanation.nodes and not any(node.fits for node in explanation.nodes)
         ):
             await report_pending(options, client, explanation, "note: ")
 
 
 async def report_pending(
-    options: GlobalOptions, client: AsyncClient, found: Explanation, start: str = ""
+    options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
 ) -> None:
     """Print why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
-    task_id = found.task.task_id
-    explain = f"raftctl task explain {task_id}"
-    if not found.nodes or any(one.fits for one in found.nodes):
-        output.notify(options, f"{start}{found.summary}; for details: {explain}")
+    task_id = report.task.task_id
+    hint = f"raftctl task explain {task_id}"
+    if not report.nodes or any(row.fits for row in report.nodes):
+        output.notify(options, f"{prefix}{report.summary}; for details: {hint}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
             nodes = [node for node in (await client.status()).nodes if node.health == "up"]
-    too_large = resources.explain_oversize(found.task, nodes)
-    common = [why for why in found.nodes[0].reasons if all(why in one.reasons for one in found.nodes)]
-    why = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
-    output.notify(options, f"{start}no node can run {task_id} now{why}, so it waits; for details: {explain}")
+    too_large = resources.explain_oversize(report.task, nodes)
+    common = [
+        reason for reason in report.nodes[0].reasons if all(reason in row.reasons for row in report.nodes)
+    ]
+    reason = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
+    output.notify(options, f"{prefix}no node can run {task_id} now{reason}, so it waits; for details: {hint}")
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
         output.notify(options, f"note: {_RESOURCE_SPLIT_HINT}")

@@ -37,29 +37,31 @@ ProgressPoller = Callable[[], Awaitable["RenderableType"]]
 
 @asynccontextmanager
 async def show_progress(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
-    """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `ended`."""
+    """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `finished`."""
     with output.live_line(options) as show:
         if show is None:
-            async with background_task(_watch_for_pause(options, client, ids, ended)):
+            async with background_task(_watch_for_pause(options, client, ids, finished)):
                 yield
             return
-        is_one_task = len(ids) == 1 and not is_job(ids[0])
-        look = partial(_poll_task, client, ids[0]) if is_one_task else _make_totals_poller(client, ids, ended)
-        async with background_task(_refresh_loop(look, show)):
+        is_single = len(ids) == 1 and not is_job(ids[0])
+        poll = (
+            partial(_poll_task, client, ids[0]) if is_single else _make_totals_poller(client, ids, finished)
+        )
+        async with background_task(_refresh_loop(poll, show)):
             yield
 
 
 async def _watch_for_pause(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Say once if the work is paused, because the wait would otherwise go on for ever without a word."""
     delay_s = POLL_INTERVAL_S
     while True:
         await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
         with suppress(RaftdError):  # the wait itself gets the same error, and handles it
-            if ident := await _find_paused(client, [one for one in ids if one not in ended]):
+            if ident := await _find_paused(client, [item for item in ids if item not in finished]):
                 await warn_paused(options, client, ident)
                 return
 
@@ -81,26 +83,26 @@ async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
         if (await client.job(job_id)).paused:
             return job_id
     tasks = client.tasks(
-        task_ids=[one for one in ids[:MAX_PAUSE_CHECKS] if not is_job(one)], states=[TaskState.PENDING]
+        task_ids=[ident for ident in ids[:MAX_PAUSE_CHECKS] if not is_job(ident)], states=[TaskState.PENDING]
     )
     return min([task.task_id async for task in tasks if task.paused], default="")
 
 
 def _make_totals_poller(
-    client: AsyncClient, ids: Sequence[str], ended: Mapping[str, Task | Job]
+    client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> ProgressPoller:
     """Return a function that asks how far the tasks and jobs are: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
     task_ids = {ident for ident in ids if not is_job(ident)}
     line: TaskProgress | None = None  # it remembers earlier counts, to estimate the time that is left
 
-    async def look() -> TaskProgress:
+    async def poll() -> TaskProgress:
         nonlocal line
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
         status = await client.status(recent_count=0) if task_ids else None
         rows = status.executing if status else ()
-        paused = status and status.paused and await _find_paused(client, sorted(task_ids - ended.keys()))
-        running = {row.task_id for row in rows} & task_ids - ended.keys()
-        tasks = [one for one in ended.values() if isinstance(one, Task) and one.task_id in task_ids]
+        paused = status and status.paused and await _find_paused(client, sorted(task_ids - finished.keys()))
+        running = {row.task_id for row in rows} & task_ids - finished.keys()
+        tasks = [item for item in finished.values() if isinstance(item, Task) and item.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
         line = line or TaskProgress(ids[0] if len(ids) == 1 else pluralize(total, "task"), total)
         line.update(
@@ -111,7 +113,7 @@ def _make_totals_poller(
         )
         return line
 
-    return look
+    return poll
 
 
 async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
@@ -131,17 +133,19 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     return line.append(f", {row.message}" if row.message else "")
 
 
-async def _refresh_loop(look: ProgressPoller, show: Callable[[RenderableType], None]) -> None:
+async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], None]) -> None:
     from rich.text import Text
 
-    since_s = time.monotonic()
+    last_reply_s = time.monotonic()
     while True:
         try:
-            show(await look())
-            since_s = time.monotonic()
+            show(await poll())
+            last_reply_s = time.monotonic()
         except Unavailable as error:
-            silent = f"no answer for {format_rough_duration(time.monotonic() - since_s)}: {error.message}"
-            show(Text(silent, style="yellow", no_wrap=True, overflow="ellipsis"))
+            message = (
+                f"no answer for {format_rough_duration(time.monotonic() - last_reply_s)}: {error.message}"
+            )
+            show(Text(message, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
             return  # stop updating the progress; the command gets the same error, and reports it
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -59,15 +59,15 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
     """Return the last lines of an output; all of them if `count` is None. Lines of stdout and stderr count together."""
     if count is None or not chunks:
         return list(chunks)
-    kept: list[LogChunk] = []
-    passed = -1 if chunks[-1].data.endswith(b"\n") else 0  # the last line end is part of the last line
+    tail: list[LogChunk] = []
+    newlines = -1 if chunks[-1].data.endswith(b"\n") else 0  # the last line end is part of the last line
     for chunk in reversed(chunks):
         start = len(chunk.data)
-        while passed < count and (found := chunk.data.rfind(b"\n", 0, start)) >= 0:
-            start, passed = found, passed + 1
-        if passed == count:
-            return [replace(chunk, data=chunk.data[start + 1 :]), *reversed(kept)]
-        kept.append(chunk)
+        while newlines < count and (offset := chunk.data.rfind(b"\n", 0, start)) >= 0:
+            start, newlines = offset, newlines + 1
+        if newlines == count:
+            return [replace(chunk, data=chunk.data[start + 1 :]), *reversed(tail)]
+        tail.append(chunk)
     return list(chunks)
 
 
@@ -75,10 +75,10 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
     """Return these ids, with the last run in the place of each schedule. Raises NotFound if one has had no run."""
     runs = {}
     # A stale read, because output can be read while the cluster has no leader.
-    async for task in client.tasks(task_ids=[one for one in ids if not is_job(one)], stale=True):
+    async for task in client.tasks(task_ids=[ident for ident in ids if not is_job(ident)], stale=True):
         if task.schedule is not None:
             runs[task.task_id] = last_run_id(task)
-    return list(dict.fromkeys(runs.get(one, one) for one in ids))
+    return list(dict.fromkeys(runs.get(ident, ident) for ident in ids))
 
 
 async def print_output(
@@ -110,16 +110,16 @@ def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: s
 
 
 def _read_outputs(
-    client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skips_files: bool = False
+    client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skip_redirected: bool = False
 ) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
     """Yield each task in turn with its output, or with the reason why that cannot be read.
 
     Args:
-        skips_files: leave out the streams that a task writes to files.
+        skip_redirected: leave out the streams that a task writes to files.
     """
 
     async def read(task: Task) -> list[LogChunk] | RaftdError:
-        skipped = redirected_streams(task) if skips_files else set()
+        skipped = redirected_streams(task) if skip_redirected else set()
         if not task.attempts or (not attempt and task.attempts[-1].silent) or skipped == set(OutputStream):
             return []
         try:
@@ -151,13 +151,13 @@ async def print_outputs(
             tasks = [await client.task(ident)]
         reject_hidden(*tasks)
         reasons = Counter[tuple[TaskState, str]]()
-        wanted = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
-        shown = [task for task in wanted if not _is_repeated(task, reasons)]
-        async for task, found in _read_outputs(client, shown, attempt):
+        matches = (task for task in tasks if not failed_only or task.state is TaskState.FAILED)
+        distinct = [task for task in matches if not _is_repeated(task, reasons)]
+        async for task, logs in _read_outputs(client, distinct, attempt):
             is_empty = False
-            _print_task(options, task, found, attempt, tail)
-        if left_out := reasons.total() - len(reasons):
-            text = f"{pluralize(left_out, 'more task')} ended in the same way without running"
+            _print_task(options, task, logs, attempt, tail)
+        if omitted := reasons.total() - len(reasons):
+            text = f"{pluralize(omitted, 'more task')} ended in the same way without running"
             output.notify(options, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
         output.notify(options, "none of these tasks has failed")
@@ -177,7 +177,7 @@ def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
 def _print_task(
     options: GlobalOptions,
     task: Task,
-    found: Sequence[LogChunk] | RaftdError,
+    logs: Sequence[LogChunk] | RaftdError,
     attempt: int = 0,
     tail: int | None = None,
     skipped: Collection[OutputStream] = (),
@@ -187,21 +187,21 @@ def _print_task(
     Returns:
         Whether all of its stdout was printed.
     """
-    if isinstance(found, RaftdError):
+    if isinstance(logs, RaftdError):
         stdout = None if attempt or tail is not None else inline_stdout(task)
         stdout = b"" if OutputStream.STDOUT in skipped else stdout
         is_complete = stdout is not None
         missing = "stderr" if is_complete else "output"
         # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
-        has_started = any(one.started_at_ms is not None for one in task.attempts)
-        if has_started or not (task.state is TaskState.CANCELLED and isinstance(found, LogsGone)):
-            output.notify(options, f"the {missing} of {task.task_id} cannot be read: {found.message}")
+        has_started = any(run.started_at_ms is not None for run in task.attempts)
+        if has_started or not (task.state is TaskState.CANCELLED and isinstance(logs, LogsGone)):
+            output.notify(options, f"the {missing} of {task.task_id} cannot be read: {logs.message}")
         output.write_output(stdout or b"")
     else:
         # If stdout goes to a file, the terminal would show nothing but headings.
-        is_alone = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
-        heading = "" if is_alone else f"==> {task.task_id} {sanitize(task.title)} <=="
-        is_complete = _print_chunks(options, last_lines(found, tail), heading)
+        omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+        heading = "" if omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
+        is_complete = _print_chunks(options, last_lines(logs, tail), heading)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         output.notify(options, views.tasks.format_outcome(task))
     return is_complete
@@ -212,7 +212,7 @@ async def print_as_completed(
     client: AsyncClient,
     task_ids: Sequence[str],
     job_id: str,
-    downloads: Downloader | None,
+    downloader: Downloader | None,
 ) -> tuple[list[Task], list[str]]:
     """Print the output of each task when it ends, and fetch its files, until all have ended.
 
@@ -222,35 +222,35 @@ async def print_as_completed(
     Returns:
         The tasks, and the ids of those that have succeeded but whose stdout was not printed completely.
     """
-    ended: asyncio.Queue[Task | None] = asyncio.Queue()
+    finished: asyncio.Queue[Task | None] = asyncio.Queue()
     incomplete: list[str] = []
 
     async def print_all() -> None:
         reasons = Counter[tuple[TaskState, str]]()  # the summary at the end has the numbers
-        is_over = False
-        while not is_over:
-            waiting = [await ended.get(), *(ended.get_nowait() for _ in range(ended.qsize()))]
-            is_over = waiting[-1] is None
-            shown = [task for task in waiting if task is not None and not _is_repeated(task, reasons)]
-            async for task, found in _read_outputs(client, shown, skips_files=True):
-                if downloads is not None:
-                    await downloads.fetch(task)
-                is_complete = _print_task(options, task, found, skipped=redirected_streams(task))
+        is_done = False
+        while not is_done:
+            batch = [await finished.get(), *(finished.get_nowait() for _ in range(finished.qsize()))]
+            is_done = batch[-1] is None
+            distinct = [task for task in batch if task is not None and not _is_repeated(task, reasons)]
+            async for task, logs in _read_outputs(client, distinct, skip_redirected=True):
+                if downloader is not None:
+                    await downloader.fetch(task)
+                is_complete = _print_task(options, task, logs, skipped=redirected_streams(task))
                 if not is_complete and task.state is TaskState.SUCCEEDED:
                     incomplete.append(task.task_id)
 
     async with task_group() as group:
         group.create_task(print_all())
-        tasks = await client.wait(task_ids, job_id=job_id, on_ended=ended.put_nowait)
-        ended.put_nowait(None)
+        tasks = await client.wait(task_ids, job_id=job_id, on_ended=finished.put_nowait)
+        finished.put_nowait(None)
     return tasks, incomplete
 
 
 def raise_if_incomplete(task_ids: Sequence[str]) -> None:
     """Raise CliError if there are tasks whose stdout was not printed completely."""
     if task_ids:
-        first, *others = task_ids
-        tasks = f"{first} and {pluralize(len(others), 'other task')}" if others else first
+        first, *rest = task_ids
+        tasks = f"{first} and {pluralize(len(rest), 'other task')}" if rest else first
         raise CliError(
             f"a part of the stdout of {tasks} is missing",
             "--stdout 'logs/{}.log', because a node keeps only 1 MiB for each task of a job",

@@ -55,15 +55,15 @@ class DisplayStream:
     def feed(self, data: bytes) -> tuple[bytes, bool]:
         """Take the next bytes of the current attempt. Return what to print, and whether the output starts again."""
         start, self._position = self._position, self._position + len(data)
-        known = self._history[start : self._position]
-        differs = self.is_behind and (len(self._history) > MAX_HISTORY_BYTES or not data.startswith(known))
-        new = bytes(self._history[:start]) + data if differs else data[len(known) :]
-        if differs:
+        overlap = self._history[start : self._position]
+        diverged = self.is_behind and (len(self._history) > MAX_HISTORY_BYTES or not data.startswith(overlap))
+        unseen = bytes(self._history[:start]) + data if diverged else data[len(overlap) :]
+        if diverged:
             self._history.clear()
         if len(self._history) <= MAX_HISTORY_BYTES:
-            self._history += new
+            self._history += unseen
         self.is_behind = self._position < len(self._history)
-        return new, differs
+        return unseen, diverged
 
 
 class ExactStream:
@@ -90,15 +90,15 @@ class ExactStream:
 
         A difference is known when the attempt has written as much as was printed. Give it no more bytes after that.
         """
-        known = data[: max(self._printed_bytes - self._position, 0)]
-        new = data[len(known) :]
+        overlap = data[: max(self._printed_bytes - self._position, 0)]
+        unseen = data[len(overlap) :]
         self._position += len(data)
-        self._replay_hash.update(known)
-        if known and not self.is_behind and self._replay_hash.digest() != self._printed_hash.digest():
+        self._replay_hash.update(overlap)
+        if overlap and not self.is_behind and self._replay_hash.digest() != self._printed_hash.digest():
             return b"", True
-        self._printed_hash.update(new)
-        self._printed_bytes += len(new)
-        return new, False
+        self._printed_hash.update(unseen)
+        self._printed_bytes += len(unseen)
+        return unseen, False
 
 
 class Transcript:
@@ -110,9 +110,9 @@ class Transcript:
         is_terminal: whether stdout is a terminal.
     """
 
-    def __init__(self, task_id: str, say: Callable[[str], None], *, is_terminal: bool) -> None:
+    def __init__(self, task_id: str, notify: Callable[[str], None], *, is_terminal: bool) -> None:
         self._task_id = task_id
-        self._notify = say
+        self._notify = notify
         self.skipped: set[OutputStream] = set()  # the streams that are not printed
         self._stdout = DisplayStream() if is_terminal else ExactStream()
         self._stderr = DisplayStream()
@@ -140,28 +140,28 @@ class Transcript:
                 self.mark_incomplete("a part of it was not kept")
             return chunk
         if isinstance(stream, DisplayStream):
-            new, differs = stream.feed(chunk.data)
-            if differs:
+            unseen, diverged = stream.feed(chunk.data)
+            if diverged:
                 self._notify(
                     f"{self._task_id} starts again, and its {chunk.stream} is not the same as before:"
                 )
-            return replace(chunk, data=new) if new else None
+            return replace(chunk, data=unseen) if unseen else None
         self._write_spool(chunk.data)
         if self._mismatch:
             return None
-        new, differs = stream.feed(chunk.data)
-        if differs:
+        unseen, diverged = stream.feed(chunk.data)
+        if diverged:
             self._mismatch = "it has started again, and its output is not the same as before"
             self._notify(
                 f"{self._task_id} now writes different output, so stdout ends here; waiting for its end"
             )
         elif not stream.is_behind:
             self.close()  # the rest is new, and cannot differ
-        return replace(chunk, data=new) if new else None
+        return replace(chunk, data=unseen) if unseen else None
 
-    def mark_incomplete(self, why: str) -> None:
+    def mark_incomplete(self, reason: str) -> None:
         """Record that a part of the current attempt's stdout cannot be read."""
-        self._mismatch = "" if OutputStream.STDOUT in self.skipped else why
+        self._mismatch = "" if OutputStream.STDOUT in self.skipped else reason
         self.close()
 
     def _write_spool(self, data: bytes) -> None:
@@ -183,11 +183,11 @@ class Transcript:
             OutputMismatch: it has got something else. The error says how the task has ended, and where its output is.
         """
         if not self._mismatch and self._stdout.is_behind and task.state is TaskState.SUCCEEDED:
-            shorter = "has started again, and has written only the beginning of its earlier output"
+            truncation = "has started again, and has written only the beginning of its earlier output"
             if isinstance(self._stdout, DisplayStream):
-                self._notify(f"{self._task_id} {shorter}")
+                self._notify(f"{self._task_id} {truncation}")
             else:
-                self._mismatch = f"it {shorter}"
+                self._mismatch = f"it {truncation}"
         if not self._mismatch:
             return
         message = (
@@ -195,8 +195,8 @@ class Transcript:
         )
         if self._spool is not None:
             with suppress(OSError):
-                os.link(self._spool.name, kept := f"{self._spool.name}.stdout")
-                message += f"; its whole output is in {kept}"
+                os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")
+                message += f"; its whole output is in {saved_path}"
         raise OutputMismatch(message, f"raftctl logs {self._task_id}, which prints up to 1 MiB")
 
     def close(self) -> None:

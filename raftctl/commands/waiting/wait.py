@@ -39,35 +39,35 @@ MAX_FAILURES = 10_000
 
 
 async def wait_for_selectors(
-    options: GlobalOptions, client: AsyncClient, found: Sequence[selectors.Resolution]
+    options: GlobalOptions, client: AsyncClient, resolutions: Sequence[selectors.Resolution]
 ) -> list[Task | Job]:
     """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
-    warn_ambiguous(options, found)
-    for meant in found:
-        if meant.name:
-            await _warn_older_failure(options, client, meant)
-    awaited = selectors.WaitSet(client, found)
-    ended = {
-        selectors.get_id(one): one
-        for one in await wait_for(options, client, await awaited.next(), more=awaited.next)
+    warn_ambiguous(options, resolutions)
+    for resolution in resolutions:
+        if resolution.name:
+            await _warn_older_failure(options, client, resolution)
+    tracker = selectors.WaitSet(client, resolutions)
+    finished = {
+        selectors.get_id(item): item
+        for item in await wait_for(options, client, await tracker.next(), next_ids=tracker.next)
     }
-    return [ended[ident] for ident in awaited.counted]
+    return [finished[ident] for ident in tracker.counted]
 
 
 async def _warn_older_failure(
-    options: GlobalOptions, client: AsyncClient, meant: selectors.Resolution
+    options: GlobalOptions, client: AsyncClient, resolution: selectors.Resolution
 ) -> None:
     failed = client.tasks(
-        name=meant.name,
-        owner=meant.owner,
+        name=resolution.name,
+        owner=resolution.owner,
         states=[TaskState.FAILED],
         without_runs=True,
         newest_first=True,
         limit=1,
     )
     async for task in failed:
-        is_older = parse_id(task.task_id) < meant.last_task and {task.task_id, task.job_id}.isdisjoint(
-            meant.ids
+        is_older = parse_id(task.task_id) < resolution.last_task and {task.task_id, task.job_id}.isdisjoint(
+            resolution.ids
         )
         if is_older and not task.replaced_by:
             output.notify(
@@ -85,8 +85,8 @@ async def wait_for(
     follow: bool = False,
     cancel: bool = False,
     submitted: Sequence[tuple[Submission, str]] = (),
-    downloads: Downloader | None = None,
-    more: Callable[[], Awaitable[list[str]]] | None = None,
+    downloader: Downloader | None = None,
+    next_ids: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
     """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
 
@@ -103,72 +103,74 @@ async def wait_for(
         WaitTimedOut: the work has not ended within ``--timeout``.
         CliError: with `follow`, a part of the output could not be printed.
     """
-    ended: dict[str, Task | Job] = {}
+    finished: dict[str, Task | Job] = {}
 
-    def left() -> list[str]:
-        return [ident for ident in ids if ident not in ended]
+    def unfinished() -> list[str]:
+        return [ident for ident in ids if ident not in finished]
 
     timeout_s = options.explicit_timeout_s
     try:
         if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
-            await warn_unschedulable(options, client, submitted, waits=True)
+            await warn_unschedulable(options, client, submitted, will_wait=True)
         async with asyncio.timeout(timeout_s):
             await (
-                _follow(options, client, ids, ended, downloads)
+                _follow(options, client, ids, finished, downloader)
                 if follow
-                else _watch(options, client, ids, ended)
+                else _watch(options, client, ids, finished)
             )
-            while more is not None and (new := await more()):
-                ids = [*ids, *new]
-                await _watch(options, client, new, ended)
+            while next_ids is not None and (new_ids := await next_ids()):
+                ids = [*ids, *new_ids]
+                await _watch(options, client, new_ids, finished)
     except TimeoutError:
-        first, *others = left() or ids or ["the work"]
-        raise timeout_error(first, timeout_s, others=len(others), follows=follow) from None
+        first, *rest = unfinished() or ids or ["the work"]
+        raise timeout_error(first, timeout_s, other_count=len(rest), follow=follow) from None
     # `head` closes the pipe when it has read enough.
     except (asyncio.CancelledError, BrokenPipeError) as reason:
         if cancel:
-            await _cancel(options, client, left())
+            await _cancel(options, client, unfinished())
         elif isinstance(reason, asyncio.CancelledError):
-            report_detached(options, left())
+            report_detached(options, unfinished())
         raise
     except (RaftdError, OSError) as error:
-        if not submitted or not left():
+        if not submitted or not unfinished():
             raise
         if len(ids) == 1:
             raise post_submit_error(error, ids[0]) from error
-        report_detached(options, left())
+        report_detached(options, unfinished())
         raise
-    return [ended[ident] for ident in ids]
+    return [finished[ident] for ident in ids]
 
 
 async def _watch(
-    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], ended: dict[str, Task | Job]
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: dict[str, Task | Job]
 ) -> None:
-    """Wait for tasks and jobs. When one of them ends, add it to `ended` and print its summary."""
+    """Wait for tasks and jobs. When one of them ends, add it to `finished` and print its summary."""
     is_silent = options.for_scripts or options.quiet
-    streams = asyncio.Semaphore(MAX_CONCURRENT_WATCHES)
+    stream_limit = asyncio.Semaphore(MAX_CONCURRENT_WATCHES)
 
-    def end_task(task: Task) -> None:
-        ended[task.task_id] = task
+    def on_finished(task: Task) -> None:
+        finished[task.task_id] = task
         if not is_silent:
             output.show(views.tasks.format_outcome(task))
 
     async def watch_job(job_id: str) -> None:
-        async with streams:  # the cluster sends only the end of the job, and nothing about its tasks
-            ended[job_id] = job = await client.wait_job(job_id)
+        async with stream_limit:  # the cluster sends only the end of the job, and nothing about its tasks
+            finished[job_id] = job = await client.wait_job(job_id)
         if not is_silent:
             await _summarize(options, client, job, output.show)
         warn_evicted(job)
 
-    async with show_progress(options, client, ids, ended), task_group() as watches:
+    async with show_progress(options, client, ids, finished), task_group() as watches:
         for ident in ids:
             if is_job(ident):
                 watches.create_task(watch_job(ident))
         if task_ids := [ident for ident in ids if not is_job(ident)]:
             await client.wait(
                 task_ids,
-                on_ended=end_task,
-                on_interruption=lambda why: output.notify(options, f"{why}: connecting to another node"),
+                on_ended=on_finished,
+                on_interruption=lambda reason: output.notify(
+                    options, f"{reason}: connecting to another node"
+                ),
             )
 
 
@@ -176,22 +178,22 @@ async def _follow(
     options: GlobalOptions,
     client: AsyncClient,
     ids: Sequence[str],
-    ended: dict[str, Task | Job],
-    downloads: Downloader | None,
+    finished: dict[str, Task | Job],
+    downloader: Downloader | None,
 ) -> None:
     """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
     [ident] = ids
     if not is_job(ident):
         with open_transcript(options, ident) as transcript:
             async with watch_task(options, client, ident) as watch:
-                ended[ident] = task = await follow_task(options, client, watch, transcript=transcript)
+                finished[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_complete(task)
         output.notify(options, views.tasks.format_outcome(task))
         return
-    async with show_progress(options, client, ids, ended):
+    async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
-        printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloads)
-    ended[ident] = job = await client.wait_job(ident)
+        printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloader)
+    finished[ident] = job = await client.wait_job(ident)
     await _summarize(options, client, job, partial(output.notify, options))
     raise_if_incomplete(incomplete)
     if job.succeeded == job.total:
@@ -205,7 +207,7 @@ async def _summarize(
 ) -> None:
     """Print how the tasks of a job have ended, why some have failed, and how to run these again."""
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
-    show(f"{job.job_id} ended: " + ", ".join(f"{count} {word}" for word, count in counts.items() if count))
+    show(f"{job.job_id} ended: " + ", ".join(f"{count} {state}" for state, count in counts.items() if count))
     failures = []
     try:
         failures = await fetch_failures(client, job)
@@ -214,11 +216,11 @@ async def _summarize(
     except RaftdError as error:  # the job has ended in any case
         output.notify(options, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
-        failed = [task for one in failures for task in one.tasks]
+        failed = [task for failure in failures for task in failure.tasks]
         # A graph cannot be retried as a whole.
-        what = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
+        target = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
         output.notify(
-            options, f"to run the failed tasks again: raftctl retry {what}{suggest_mem_flag(failed)}"
+            options, f"to run the failed tasks again: raftctl retry {target}{suggest_mem_flag(failed)}"
         )
 
 
@@ -230,8 +232,8 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         report_detached(options, ids)
         raise
     for reply in replies:
-        again = f"to run them again: raftctl retry {reply.id} --failed"
-        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {again}")
+        hint = f"to run them again: raftctl retry {reply.id} --failed"
+        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
@@ -242,7 +244,7 @@ async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
     return group_failures([task async for task in failed])
 
 
-async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequence[Task | Job]) -> None:
+async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequence[Task | Job]) -> None:
     """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data.
 
     Raises:
@@ -252,14 +254,17 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequenc
         return
     tasks: dict[str, Task] = {}
     incomplete: list[str] = []
-    for one in ended:
-        found = [one] if isinstance(one, Task) else [task async for task in client.tasks(job_id=one.job_id)]
-        if isinstance(one, Job) and len(found) < one.total:
-            incomplete.append(one.job_id)
+    for item in finished:
+        records = (
+            [item] if isinstance(item, Task) else [task async for task in client.tasks(job_id=item.job_id)]
+        )
+        if isinstance(item, Job) and len(records) < item.total:
+            incomplete.append(item.job_id)
             output.notify(
-                options, f"note: the cluster keeps only {len(found)} of the {one.total} tasks of {one.job_id}"
+                options,
+                f"note: the cluster keeps only {len(records)} of the {item.total} tasks of {item.job_id}",
             )
-        tasks |= {task.task_id: task for task in sorted(found, key=lambda task: task.array_index or 0)}
+        tasks |= {task.task_id: task for task in sorted(records, key=lambda task: task.array_index or 0)}
     output.emit(
         options,
         output.unwrap_single([views.data.dump_task(task) for task in tasks.values()]),
@@ -267,15 +272,17 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, ended: Sequenc
         lambda: "",
     )
     if incomplete:
-        exit_if_failed(ended)
+        exit_if_failed(finished)
         jobs = " ".join(incomplete)
         raise TaskNotFound(
             f"the task list of {jobs} is incomplete", f"raftctl job wait {jobs}, which needs only the counts"
         )
 
 
-def exit_if_failed(ended: Sequence[Task | Job]) -> None:
+def exit_if_failed(finished: Sequence[Task | Job]) -> None:
     """End the command with exit code 5, unless all of these tasks and all tasks of these jobs have succeeded."""
-    for one in ended:
-        if not (one.state is TaskState.SUCCEEDED if isinstance(one, Task) else one.succeeded == one.total):
+    for item in finished:
+        if not (
+            item.state is TaskState.SUCCEEDED if isinstance(item, Task) else item.succeeded == item.total
+        ):
             raise typer.Exit(ExitCode.TASK_FAILED)
