@@ -1,1 +1,1 @@
-"""``raftctl bench``. ``scripts/bench`` uses its measurements, too."""
+"""``raftctl bench``, whose measurements are shared with ``scripts/bench``."""

@@ -1,4 +1,4 @@
-"""``raftctl bench``: measure how fast a running cluster is."""
+"""``raftctl bench``: measure a running cluster's latency and throughput."""
 
 from __future__ import annotations
 
@@ -100,10 +100,10 @@ async def bench(
 def _select_measurements(
     status: Status, names: Sequence[str], *, is_local: bool
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the measurements that the cluster can run, and why it cannot run the others.
+    """Return the measurements to run, and the reason for skipping each of the others.
 
     Raises:
-        CliError: it cannot run one that the user has named.
+        CliError: no node has slots, or an explicitly requested measurement cannot run.
     """
     kinds = {kind for row in status.nodes if row.slots for kind in row.kinds}
     if not kinds:
@@ -129,7 +129,7 @@ def _describe_load(status: Status) -> str:
 
 
 def _check_failover(status: Status) -> None:
-    """Raise CliError if killing the leader could disturb other work or lose the quorum."""
+    """Raise CliError if killing the leader could disrupt other work or lose the quorum."""
     if status.pending or status.running:
         raise CliError(
             f"killing the leader would disturb other work: {_describe_load(status)}",
@@ -147,7 +147,7 @@ def _check_failover(status: Status) -> None:
 async def _measure_failover(
     bench: Workbench, launcher: Launcher, duration_s: float, show: Callable[[str], None]
 ) -> BenchResult:
-    """Kill the leader, and measure how long the cluster accepts no tasks. Repeat this for `duration_s` seconds."""
+    """Kill the leader repeatedly for `duration_s` seconds, and measure each outage."""
     result = BenchResult()
     end_s = time.monotonic() + duration_s
     while not result.times_ms or time.monotonic() < end_s:
@@ -157,14 +157,11 @@ async def _measure_failover(
     return result
 
 
-# --- the output -------------------------------------------------------------------------------------------------------
-
-
 _COLOURS = {"good": "green", "slow_disk": "yellow", "busy_machine": "yellow"}
 
 
 def _result_to_json(name: str, description: str, result: BenchResult) -> dict[str, Any]:
-    """Return one measurement as data for JSON. If only single operations were timed, `per_second` is null."""
+    """Convert a result to JSON data. ``per_second`` is null for latency measurements."""
     return {
         "name": name,
         "what": description,
@@ -177,7 +174,7 @@ def _result_to_json(name: str, description: str, result: BenchResult) -> dict[st
 
 
 def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict[str, Any]:
-    """Return the state of the nodes before the measurements, and the findings, as data for JSON."""
+    """Convert the baseline and findings to JSON data."""
     return {
         **{key: _round_float(value) for key, value in dump_fields(baseline, fsync_ms="").items()},
         "fsync_ms": {name: _round_float(value) for name, value in baseline.fsync_ms.items()},
@@ -186,7 +183,7 @@ def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict
 
 
 def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Group:
-    """Return the table of the measurements, and what they mean."""
+    """Render the results table, followed by the findings."""
     table = style.make_table(
         "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_describe_cluster(report)
     )

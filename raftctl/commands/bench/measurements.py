@@ -1,6 +1,6 @@
-"""The measurements of ``raftctl bench``, and its checks for slow disks and busy machines, which lower the figures.
+"""Benchmark workloads, and diagnostics for slow disks and busy machines that skew the results.
 
-A measurement consists of rounds of about a second. `Workbench` submits the tasks of a round, and deletes them after it.
+Each measurement runs in rounds of about one second. `Workbench` submits a round's tasks and deletes them afterwards.
 """
 
 from __future__ import annotations
@@ -34,41 +34,41 @@ CONCURRENCY = 64
 BURST_SIZE = 1_000
 DELAY_MS = 3_600_000
 CLEANUP_BATCH_SIZE = 2_000
-"""The cluster cancels or deletes at most this many tasks for one request."""
+"""The maximum number of tasks that the cluster cancels or deletes per request."""
 
 
 class Workbench:
-    """Submits the tasks that are measured, and deletes them afterwards."""
+    """Submits benchmark tasks and tracks them for cleanup."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self._name = f"raftctl bench {secrets.token_hex(4)}"
         self._noop = Submission("noop", name=self._name)
-        # This task never runs: it would start after an hour, but is deleted earlier.
+        # Never runs: it is deleted before its one-hour delay expires.
         self._delayed = replace(self._noop, delay_ms=DELAY_MS)
         self._caller = client.with_options(name=self._name)
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
 
     async def submit_delayed(self) -> None:
-        """Submit a task that does not start; return when a majority has it on disk."""
+        """Submit a task that never starts, and wait for the commit."""
         self._tasks.append((await self.client.submit(self._delayed)).task_id)
 
     async def submit_delayed_batch(self, count: int) -> None:
-        """Submit several tasks that do not start, in one request."""
+        """Submit `count` tasks that never start, in one request."""
         for reply in await self.client.submit_many([self._delayed] * count):
             if isinstance(reply, Exception):
                 raise reply
             self._tasks.append(reply.task_id)
 
     async def run_task(self) -> None:
-        """Run a no-op task, and wait until it has ended."""
+        """Run a no-op task to completion."""
         accepted = await self.client.submit(self._noop)
         self._tasks.append(accepted.task_id)
         await self.client.wait([accepted.task_id])
 
     async def run_array(self, count: int, kind: str = "noop", *args: str) -> None:
-        """Run an array of tasks, and wait until all have ended."""
+        """Run a job array to completion."""
         array = Submission(kind, args, name=self._name, array=ArrayRange(0, count - 1))
         accepted = await self.client.submit(array)
         self._jobs.append(accepted.job_id)
@@ -79,14 +79,14 @@ class Workbench:
         await self.call_many(1)
 
     async def call_many(self, count: int) -> None:
-        """Call a Python function many times, and wait for all results. Each call is a separate submission."""
-        with self._caller._batch():  # `map` would submit one array, because the calls have a name
+        """Submit `count` separate Python calls, and wait for their results."""
+        with self._caller._batch():  # `map` would submit named calls as a single array
             futures = [self._caller.call(abs, index) for index in range(count)]
         self._tasks += futures
         await self.client.gather(futures)
 
     async def clean_up(self) -> None:
-        """Cancel the submitted tasks that have not ended, and delete all of them."""
+        """Cancel and delete all tracked tasks."""
         tasks, self._tasks = self._tasks, []
         jobs, self._jobs = self._jobs, []
         for start in range(0, len(tasks), CLEANUP_BATCH_SIZE):
@@ -101,9 +101,9 @@ class Workbench:
             await self.client.purge(job_id)
 
     async def clean_up_after_error(self) -> None:
-        """Delete all tasks, also those whose ids are unknown because the error interrupted their submission."""
-        # Submit one more task. The client sends requests in order, so when this one is answered, the cluster also has
-        # all tasks of the interrupted submission. So the list of tasks is complete.
+        """Delete all benchmark tasks, including those whose submission was interrupted before it returned an id."""
+        # One more submission acts as a barrier: the client sends requests in order, so once it is acknowledged, the
+        # listing includes every interrupted submission.
         await self.submit_delayed()
         self._jobs = []
         self._tasks = [task.task_id async for task in self.client.tasks() if task.name == self._name]
@@ -112,11 +112,11 @@ class Workbench:
 
 @dataclass(slots=True)
 class BenchResult:
-    """The result of a measurement: either times of single operations, or rates of whole rounds.
+    """A measurement's samples: either latencies or throughputs.
 
     Attributes:
-        times_ms: how long each operation took.
-        rates: for each round, how many operations ended in a second.
+        times_ms: the latency of each operation.
+        rates: the throughput of each round, in operations per second.
     """
 
     times_ms: list[float] = field(default_factory=list)
@@ -124,28 +124,28 @@ class BenchResult:
 
     @property
     def p50_ms(self) -> float | None:
-        """The median of the times; None if only rates were measured."""
+        """The median latency, or None for a throughput measurement."""
         return timing.percentile(self.times_ms, 50) if self.times_ms else None
 
     @property
     def p99_ms(self) -> float | None:
-        """The time that 99 % of the operations do not exceed; None if only rates were measured."""
+        """The 99th percentile latency, or None for a throughput measurement."""
         return timing.percentile(self.times_ms, 99) if self.times_ms else None
 
     @property
     def per_second(self) -> float | None:
-        """The median of the rates; None if only single operations were timed."""
+        """The median throughput, or None for a latency measurement."""
         return median(self.rates) if self.rates else None
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """A kind of work, and how one round of it is timed.
+    """A benchmark workload.
 
     Attributes:
-        what: a few words for the table.
-        round: function that does the work of one round, and adds its times or its rate to the `BenchResult`.
-        kind: the kind of the tasks. At least one node must allow it.
+        description: a short label for the results table.
+        run_round: runs one round and adds its samples to the result.
+        kind: the task kind, which at least one node must allow.
     """
 
     description: str
@@ -153,19 +153,19 @@ class Measurement:
     kind: str = "noop"
 
     async def run(self, bench: Workbench, duration_s: float) -> BenchResult:
-        """Run rounds for about this long, but at least one. Delete the tasks of each round, also after an error."""
+        """Run rounds for about `duration_s`, and at least one. Each round is cleaned up, even on error."""
         result = BenchResult()
         deadline_s = time.monotonic() + duration_s
         while True:
             start_s = time.monotonic()
             try:
                 await self.run_round(bench, result)
-            except BaseException:  # this includes Ctrl-C
+            except BaseException:  # includes Ctrl-C
                 await bench.clean_up_after_error()
                 raise
             await bench.clean_up()
             now_s = time.monotonic()
-            # Stop if less than half of the time of a round is left.
+            # Stop if less than half a round remains.
             if now_s + (now_s - start_s) / 2 >= deadline_s:
                 return result
 
@@ -173,14 +173,14 @@ class Measurement:
 async def _latency_round(
     action: Callable[[Workbench], Awaitable[None]], bench: Workbench, result: BenchResult
 ) -> None:
-    """Repeat one operation for a round, and store how long each one took."""
+    """Run an operation sequentially for one round, and record its latencies."""
     result.times_ms += await timing.measure_latency(partial(action, bench), ROUND_S)
 
 
 async def _burst_round(
     action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, result: BenchResult
 ) -> None:
-    """Start many operations together, and store their rate."""
+    """Run one burst of operations, and record its throughput."""
     result.rates.append(await timing.measure_burst(partial(action, bench), BURST_SIZE))
 
 
@@ -208,20 +208,20 @@ MEASUREMENTS = {
 PROBE_COUNT = 20
 SLOW_FSYNC_MS = 10.0
 LATE_MS = 100.0
-"""If a timer in a node's event loop fires this late, the node had to wait for a processor."""
+"""Event loop lag above this threshold indicates CPU contention."""
 BUSY_LOAD = 1.5
-"""With more runnable processes per core than this, the machine counts as busy."""
+"""The load average per core above which a machine counts as busy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """The state of the nodes before the measurements, when the cluster had little to do.
+    """Node metrics sampled before the benchmark, under light load.
 
     Attributes:
-        fsync_ms: for each node, how long a write to its log takes, with its fsync (median).
-        fsync_max_ms: the slowest such write of all nodes since they started.
-        late_ms: the longest delay of a clock tick on any node in the last 10 to 20 seconds.
-        load: runnable processes per core of this machine; None if the nodes run elsewhere.
+        fsync_ms: each node's median log write latency, including fsync.
+        fsync_max_ms: the slowest log write on any node since it started.
+        late_ms: the worst tick delay on any node in the last 10 to 20 seconds.
+        load: this machine's load average per core; None for a remote cluster.
     """
 
     fsync_ms: Mapping[str, float]
@@ -231,18 +231,14 @@ class Baseline:
 
     @property
     def commit_fsync_ms(self) -> float:
-        """The time in which a majority of the nodes can write an entry to disk: the disk's part of a commit."""
+        """The time for a quorum to persist an entry, which is the disk's share of commit latency."""
         ordered = sorted(self.fsync_ms.values())
         return ordered[len(ordered) // 2] if ordered else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One sentence about the figures, for example that the disk is slow.
-
-    Attributes:
-        code: good, slow_disk, busy_machine or limit.
-    """
+    """A one-sentence diagnosis. `code` is good, slow_disk, busy_machine or limit."""
 
     code: str
     message: str
@@ -250,7 +246,7 @@ class Finding:
 
 
 async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
-    """Submit a few tasks. After each one, ask the nodes how long the last write to their logs took."""
+    """Submit a few tasks, sampling every node's log write latency after each."""
     initial_infos = await bench.client.admin.node_infos()
     load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
     writes: defaultdict[str, list[float]] = defaultdict(list)
@@ -271,7 +267,7 @@ async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
 
 
 def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
-    """Return what the figures mean: whether something slows the cluster down, and what limits a commit."""
+    """Report slow disks, CPU contention and the commit bottleneck."""
     findings = []
     slow_disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
     if slow_disks:
@@ -303,7 +299,7 @@ def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
 
 
 def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
-    """Say whether a commit spends most of its time on writing to disks."""
+    """Report whether commit latency is dominated by the disk."""
     disk_ms = min(fsync_ms, commit_ms)
     share = f"the disk takes {disk_ms:.1f} of {commit_ms:.1f} ms"
     if disk_ms >= commit_ms / 2:
@@ -313,13 +309,13 @@ def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
 
 
 async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
-    """Kill the leader. Return how long it takes until the cluster accepts a task again, in milliseconds.
+    """Kill the leader, and return the milliseconds until the cluster accepts a task again.
 
-    Before returning, start the killed node again and wait until all nodes are ready.
+    Restarts the node and waits for all nodes to be ready before returning.
 
     Raises:
-        CliError: the leader does not run on this machine.
-        NodesFailed: the node does not start again.
+        CliError: the leader is not running on this machine.
+        NotStarted: the node failed to restart.
     """
     leader = (await bench.client.status(recent_count=0)).leader
     process = launcher.directory.process(leader) if leader else None

@@ -1,1 +1,1 @@
-"""``raftctl render``: from a scene to tasks, and from their tiles to a picture."""
+"""``raftctl render``: split a scene into tile tasks, and assemble their results into an image."""

@@ -1,4 +1,4 @@
-"""``raftctl render``: render a picture on the cluster. Submit its tiles, fetch them, and put them together."""
+"""``raftctl render``: submit one task per tile, fetch the results and assemble the image."""
 
 import asyncio
 import hashlib
@@ -127,7 +127,7 @@ async def render(
         job = await _submit(options, client, frame, priority, request_id or new_request_id())
         summary = await _finish_render(options, client, job, file, start_s)
     except (InvalidRequest, TaskFailed) as error:
-        # The cluster checks the size of the frame, and Mitsuba finds some faults only while it renders.
+        # The cluster validates the frame size, and Mitsuba detects some errors only while rendering.
         error.try_ = failure_hint or error.try_
         raise
     output.emit(options, summary, [str(file)], lambda: format_summary(summary))
@@ -136,7 +136,7 @@ async def render(
 def _inspect_scene(
     options: GlobalOptions, scene: Path, parameters: Mapping[str, str], bundle: bytes, frame: FrameOptions
 ) -> tuple[FrameOptions, str]:
-    """Refuse a scene, or say what tiles change in it. Return the frame with its size, and `suggest_mitsuba`."""
+    """Validate a scene and warn how tiling changes it. Return the sized frame and the `suggest_mitsuba` hint."""
     try:
         elements = read_bundle(bundle)
     except BundleError as error:
@@ -153,9 +153,9 @@ def _inspect_scene(
 def _resolve_size(
     settings: Mapping[str, int], width: int | None, height: int | None, samples: int | None
 ) -> tuple[int | None, int | None, int | None]:
-    """Return the width, height and samples of the frame: the options, or else those of the scene.
+    """Return the frame's width, height and sample count. Options override the scene's settings.
 
-    If only the width or the height is given, the other one keeps the proportions of the scene.
+    If only one dimension is given, the other preserves the scene's aspect ratio.
     """
     scene_width, scene_height = settings.get("width"), settings.get("height")
     if scene_width and scene_height and width and not height:
@@ -166,7 +166,7 @@ def _resolve_size(
 
 
 def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
-    if scene == Path():  # Path("") is equal to Path("."); a shell variable that is not set gives ""
+    if scene == Path():  # an unset shell variable gives Path(""), which equals Path(".")
         raise UsageError("SCENE is empty or a directory", "raftctl render SCENE.xml")
     try:
         return make_bundle(scene, parameters)
@@ -184,7 +184,7 @@ def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
 async def _submit(
     options: GlobalOptions, client: AsyncClient, frame: FrameOptions, priority: int, request_id: str
 ) -> Accepted:
-    """Submit a job with one task for each tile, and say how to find it again."""
+    """Submit a job array with one task per tile, and print the request id for reattaching."""
     submission = Submission(
         kind=image.KIND,
         args=tuple(frame.array_args()),
@@ -203,10 +203,10 @@ async def _submit(
 async def _finish_render(
     options: GlobalOptions, client: AsyncClient, job: Accepted, file: Path, start_s: float
 ) -> dict[str, Any]:
-    """Wait for the tiles, write the picture to `file`, and return the summary that ``-o json`` prints."""
+    """Wait for the tiles, write the image to `file`, and return the summary for ``-o json``."""
     hint = f"run it again with --request-id {job.request_id}"
     try:
-        # Writing the file needs Mitsuba. Import it while the cluster renders, so that this takes no extra time.
+        # Encoding needs Mitsuba, so overlap its import with rendering.
         (tasks, tiles), _ = await asyncio.gather(
             _collect_tiles(options, client, job), asyncio.to_thread(image.load_mitsuba)
         )
@@ -235,12 +235,12 @@ async def _finish_render(
 async def _collect_tiles(
     options: GlobalOptions, client: AsyncClient, job: Accepted
 ) -> tuple[Sequence[Task], list[Tile]]:
-    """Wait for the tasks of the job, and return them and their tiles.
+    """Wait for the job, and return its tasks and their tiles.
 
-    Each tile is fetched as soon as it is done, so that the loss of its node does not matter afterwards.
+    Each tile is fetched as soon as it is ready, so that losing its node later is harmless.
 
     Raises:
-        TaskFailed: a tile could not be rendered; the others were cancelled.
+        TaskFailed: a tile failed to render. The remaining tasks are cancelled.
     """
     limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
     tiles: list[Tile] = []
@@ -248,7 +248,7 @@ async def _collect_tiles(
     async def fetch(task: Task) -> None:
         async with limit:
             if task.result is not None and task.result.blob is not None:
-                # Longer than the default: the node that has the tile may be restarting.
+                # Use a long timeout, since the node that stores the tile may be restarting.
                 data = await client.blob_get(task.result.blob.digest, timeout_s=FETCH_TIMEOUT_S)
             else:
                 data = await client.result(task)
@@ -292,13 +292,13 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
 
 
 def _was_lost(task: Task) -> bool:
-    """Return whether an attempt to render this tile has ended because its node was lost or had too little memory."""
+    """Return whether any attempt lost its node or ran out of memory."""
     lost = (AttemptOutcome.LOST, AttemptOutcome.OUT_OF_MEMORY)
     return any(attempt.outcome in lost for attempt in task.attempts)
 
 
 def format_summary(summary: Mapping[str, Any]) -> str:
-    """Return the line to print when the picture is complete."""
+    """Format the summary line for a finished render."""
     rerendered = summary["rendered_again"]
     return (
         f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "

@@ -1,7 +1,7 @@
-"""How the picture of ``raftctl render`` differs from the one that a scene describes.
+"""Detection of scene features that tiled rendering changes or ignores.
 
-Tiles are rendered with Mitsuba's variant ``scalar_rgb``, and ``raftd.tasks.render.bundle`` replaces the film and the
-sampler. So every setting of these two is reported, unless it is known to make no difference.
+Tiles use Mitsuba's ``scalar_rgb`` variant, and ``raftd.tasks.render.bundle`` overrides the film and sampler. Every film
+or sampler setting is therefore reported unless it is known to be harmless.
 """
 
 import shlex
@@ -13,11 +13,11 @@ _POLARIZING_TYPES = frozenset({"circular", "measured_polarized", "polarizer", "p
 _POLARIZED_VARIANT = "scalar_spectral_polarized"
 _SPECTRUM_TYPES = frozenset({"blackbody", "irregular", "regular"})
 _HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
-"""The settings that become options of the frame, and those that the suffix of the output file replaces."""
+"""Settings that become frame options, or are determined by the output file's suffix."""
 
 
 def find_differences(elements: Sequence[Element]) -> list[str]:
-    """Return a line for each thing in a scene that tiles change or ignore."""
+    """Return one message per scene feature that is changed or ignored."""
     notes = []
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
         notes.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
@@ -33,7 +33,7 @@ def find_differences(elements: Sequence[Element]) -> list[str]:
 
 
 def _describe_overrides(sensor: Element) -> Iterator[str]:
-    """Yield the differences of the film and the sampler. A scene that names none gets Mitsuba's defaults."""
+    """Describe overridden film and sampler settings. Absent elements imply Mitsuba's defaults."""
     for xpath, label, default, override in (
         ("film", "film", "hdrfilm", "hdrfilm"),
         ("film/rfilter", "pixel filter", "gaussian", "box"),
@@ -54,8 +54,8 @@ def _describe_overrides(sensor: Element) -> Iterator[str]:
 
 
 def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:
-    """Return the advice on how to render a scene without changes, in the variant that its elements need."""
-    # Always name a variant: by default Mitsuba chooses one that needs a GPU or a suitable version of LLVM.
+    """Return a hint for rendering the unmodified scene with a suitable Mitsuba variant."""
+    # Always specify the variant: Mitsuba's default needs a GPU or a compatible LLVM version.
     variant = "scalar_spectral" if _has_spectra(elements) else "scalar_rgb"
     if _find_types(elements, _POLARIZING_TYPES | {"stokes"}):
         variant = _POLARIZED_VARIANT
@@ -70,7 +70,7 @@ def _find_types(elements: Sequence[Element], types: frozenset[str]) -> list[str]
 
 
 def _has_spectra(elements: Sequence[Element]) -> bool:
-    # A <spectrum> with one number is grey. Others have a file, or pairs such as 400:0.1.
+    # A single-valued <spectrum> is grey. Real spectra have a file or pairs such as 400:0.1.
     spectra = (element for element in elements if element.tag == "spectrum")
     is_tabulated = any("filename" in node.attrib or ":" in node.get("value", "") for node in spectra)
     return is_tabulated or bool(_find_types(elements, _SPECTRUM_TYPES))

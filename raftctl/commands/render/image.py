@@ -1,11 +1,10 @@
-"""A picture of ``raftctl render``: the options of its tasks, the tiles that they return, and the file.
+"""Frame options, tile decoding and image encoding for ``raftctl render``.
 
-The format of a tile is documented in ``raftd.tasks.render.tile`` (``raftctl`` does not import it; a test checks that
-both agree): a header of 76 bytes (magic, version, frame size, tile count and number, rectangle, digest of the frame),
-then linear RGB as little-endian float32, row by row.
+``raftd.tasks.render.tile`` documents the tile format: a 76-byte header (magic, version, frame size, tile count and
+number, rectangle, frame digest), followed by row-major linear RGB as little-endian float32. raftctl does not import
+that module; a test keeps the two in sync.
 
-Mitsuba writes the image files: PNG (8 bits per channel, sRGB) or OpenEXR (linear float32). It is imported only for
-that.
+Mitsuba is imported only to encode images, as PNG (8-bit sRGB) or OpenEXR (linear float32).
 """
 
 from __future__ import annotations
@@ -30,20 +29,20 @@ PIXEL_BYTES: Final = 12
 
 
 class TileError(ValueError):
-    """The tiles are damaged, or are not exactly the tiles of one frame."""
+    """The tiles are corrupt or do not form exactly one frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """One tile, as a task returns it.
+    """The decoded result of a render task.
 
     Attributes:
-        frame_width, frame_height: size of the frame in pixels.
-        tile_count: how many tiles the frame has.
-        number: the number of this tile. Tiles are numbered row by row, from 0.
-        x, y, width, height: its place in the frame, in pixels.
-        frame_digest: identifies the frame; all its tiles have the same digest.
-        pixels: linear RGB, float32, row by row.
+        frame_width, frame_height: the frame size in pixels.
+        tile_count: the number of tiles in the frame.
+        number: the tile's zero-based index, in row-major order.
+        x, y, width, height: the tile's rectangle in the frame, in pixels.
+        frame_digest: identifies the frame; shared by all its tiles.
+        pixels: row-major linear RGB, float32.
     """
 
     frame_width: int
@@ -60,7 +59,7 @@ class Tile:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A whole frame: linear RGB, little-endian float32, row by row from the top left."""
+    """A complete frame in linear RGB: little-endian float32, row-major from the top left."""
 
     width: int
     height: int
@@ -68,10 +67,10 @@ class Image:
 
 
 def read_tile(data: bytes) -> Tile:
-    """Read one tile.
+    """Decode a single tile.
 
     Raises:
-        TileError: the bytes are not a tile, are incomplete, or have an unknown version.
+        TileError: the data is malformed or truncated, or has an unknown version.
     """
     tile, end = _read_at(data, 0)
     if end != len(data):
@@ -80,11 +79,7 @@ def read_tile(data: bytes) -> Tile:
 
 
 def read_tiles(data: bytes) -> Iterator[Tile]:
-    """Read the tiles in a file that ``python -m raftd.tasks.render --out FILE`` has written, one after the other.
-
-    Raises:
-        TileError: as for ``read_tile``.
-    """
+    """Decode concatenated tiles from ``python -m raftd.tasks.render --out FILE``. Raises like `read_tile`."""
     offset = 0
     while offset < len(data):
         tile, offset = _read_at(data, offset)
@@ -92,10 +87,10 @@ def read_tiles(data: bytes) -> Iterator[Tile]:
 
 
 def assemble(tiles: Iterable[Tile]) -> Image:
-    """Put the tiles of one frame together, in any order.
+    """Assemble a frame from its tiles, which may be in any order.
 
     Raises:
-        TileError: there are no tiles, they are from different frames, one appears twice, or some are missing.
+        TileError: tiles are missing, duplicated or from different frames.
     """
     rest = iter(tiles)
     first = next(rest, None)
@@ -159,22 +154,19 @@ def _check_same_frame(tile: Tile, first: Tile, placed: set[int]) -> None:
         raise TileError(f"tile {tile.number} appears twice")
 
 
-# --- the arguments of the tasks --------------------------------------------------------------------------------------
-
-
 KIND = "render-tile"
 
 
 @dataclass(frozen=True, slots=True)
 class FrameOptions:
-    """The options of a frame; None means the cluster's default.
+    """Render settings for a frame. None selects the cluster default.
 
     Attributes:
-        width, height: size of the frame in pixels.
+        width, height: the frame size in pixels.
         samples: camera rays per pixel.
-        tiles: columns and rows of tiles.
-        seed: for the scene and the noise.
-        scene: ``spheres``, or ``blob:DIGEST`` of a bundle in the blob store.
+        tiles: the tile grid, as (columns, rows).
+        seed: the random seed for the scene and the noise.
+        scene: ``spheres``, or ``blob:DIGEST`` for an uploaded bundle.
     """
 
     width: int | None = None
@@ -186,16 +178,16 @@ class FrameOptions:
 
     @property
     def tile_count(self) -> int:
-        """Return the number of tiles, which is the number of tasks."""
+        """The number of tiles, and therefore of tasks."""
         return self.tiles[0] * self.tiles[1]
 
     @property
     def size_prefix(self) -> str:
-        """Return the size as the beginning of a message: ``"640x360 pixels, "``, or ``""`` for the default size."""
+        """A message prefix such as ``"640x360 pixels, "``; empty for the default size."""
         return f"{self.width}x{self.height} pixels, " if self.width and self.height else ""
 
     def array_args(self) -> list[str]:
-        """Return the arguments of the array of tasks; the cluster replaces ``{}`` by the number of the tile."""
+        """Return the job array's arguments. The cluster expands ``{}`` to the tile number."""
         args = ["{}", "--tiles", f"{self.tiles[0]}x{self.tiles[1]}"]
         for name in ("width", "height", "samples", "seed", "scene"):
             value = getattr(self, name)
@@ -205,7 +197,7 @@ class FrameOptions:
 
 
 def parse_tiles(text: str) -> tuple[int, int]:
-    """Read ``8x8``. Raises ValueError if the text is not of the form COLUMNSxROWS."""
+    """Parse COLUMNSxROWS, such as ``8x8``. Raises ValueError if it is malformed."""
     match = re.fullmatch(r"(?ai)(0*[1-9]\d*)x(0*[1-9]\d*)", text)
     if match is None:
         raise ValueError(f"tiles {text!r} is not of the form COLUMNSxROWS, for example 8x8")
@@ -216,12 +208,12 @@ SUFFIXES: Final = (".png", ".exr")
 
 
 def check_output(path: Path) -> None:
-    """Check the path of a picture before it is rendered.
+    """Validate the output path before rendering starts.
 
     Raises:
-        ValueError: its suffix is not .png or .exr, or its directory does not exist.
-        OSError: the path is relative, and the current directory does not exist any more.
-        CliError: Mitsuba, which writes the files, is not installed.
+        ValueError: the suffix is not .png or .exr, or the directory does not exist.
+        OSError: the path is relative and the working directory was deleted.
+        CliError: Mitsuba is not installed.
     """
     if find_spec(PACKAGE) is None:
         raise CliError(f"pictures need the package {PACKAGE}, which is not installed here", INSTALL)
@@ -232,10 +224,10 @@ def check_output(path: Path) -> None:
 
 
 def write_image(image: Image, path: Path) -> None:
-    """Write a picture as PNG or EXR, depending on the suffix. An existing file is replaced completely or not at all.
+    """Atomically write an image as PNG or EXR, depending on the suffix.
 
     Raises:
-        ValueError: as ``check_output``.
+        ValueError: see `check_output`.
         OSError: the file cannot be written.
     """
     check_output(path)
@@ -245,11 +237,11 @@ def write_image(image: Image, path: Path) -> None:
 
 
 def assemble_file(tiles: Path, path: Path) -> None:
-    """Write the picture for a file of tiles, such as ``python -m raftd.tasks.render --out FILE`` writes.
+    """Assemble a tile file (see `read_tiles`) and write the image to `path`.
 
     Raises:
-        TileError: the file does not contain exactly the tiles of one frame.
-        ValueError: as ``check_output``.
+        TileError: the tiles do not form exactly one frame.
+        ValueError: see `check_output`.
         OSError: a file cannot be read or written.
     """
     check_output(path)
@@ -257,18 +249,18 @@ def assemble_file(tiles: Path, path: Path) -> None:
 
 
 def encode_png(image: Image) -> bytes:
-    """Return the picture as PNG: sRGB, 8 bits per channel."""
+    """Encode an image as 8-bit sRGB PNG."""
     mi = load_mitsuba()
     pixels = _to_bitmap(image).convert(mi.Bitmap.PixelFormat.RGB, mi.Struct.Type.UInt8, srgb_gamma=True)
     return _encode(pixels, mi.Bitmap.FileFormat.PNG)
 
 
 def encode_exr(image: Image) -> bytes:
-    """Return the picture as OpenEXR: linear RGB, float32."""
+    """Encode an image as linear float32 OpenEXR."""
     import drjit
 
-    # Without a helper thread the OpenEXR writer waits forever, and on a machine with one CPU there is none by default.
-    # The number includes the calling thread.
+    # The OpenEXR writer hangs without a worker thread, and single-CPU machines have none by default. The count includes
+    # the calling thread.
     threads = drjit.thread_count()
     drjit.set_thread_count(2)
     try:
@@ -283,7 +275,7 @@ def _to_bitmap(image: Image) -> Any:
     if len(image.pixels) != stride * image.height:
         raise TileError(f"a picture of {image.width}x{image.height} cannot have {len(image.pixels)} bytes")
     rows = [image.pixels[start : start + stride] for start in range(0, len(image.pixels), stride)]
-    # PFM: three lines of text, then float32 rows from the bottom up.
+    # PFM: a three-line text header, then float32 rows from the bottom up.
     stream = mi.MemoryStream()
     stream.write(f"PF\n{image.width} {image.height}\n-1.0\n".encode() + b"".join(reversed(rows)))
     stream.seek(0)
@@ -297,7 +289,7 @@ def _encode(bitmap: Any, file_format: Any) -> bytes:
 
 
 def load_mitsuba() -> Any:
-    """Import Mitsuba, which takes about 0.3 s the first time, and return the module."""
+    """Import and return Mitsuba. The first call takes about 0.3 s."""
     import mitsuba
 
     if mitsuba.variant() is None:

@@ -1,8 +1,7 @@
-"""Packs a user's scene into one blob: a zip of the XML file and all files that it names.
+"""Scene bundles: zip archives of a scene's XML and every file that it references.
 
-The names are replaced by names in the zip (``files/<digest>-<name>``), so that paths on this machine do not matter and
-are not sent. The zip depends only on the contents of the files (sorted, without compression, with a fixed time), so
-that the same scene is always the same blob.
+References are rewritten to archive names (``files/<digest>-<name>``), so local paths are neither needed nor disclosed.
+Archives are reproducible (sorted, uncompressed, with fixed timestamps), so the same scene always yields the same blob.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ _UNSAFE_CHARS = re.compile(r"[^A-Za-z0-9._-]+")
 
 
 class BundleError(ValueError):
-    """The scene cannot be packed. The message names the file or the line of XML that is the reason.
+    """A scene cannot be bundled. The message identifies the offending file or XML line.
 
     Attributes:
-        elements: those of the scene, if it could be read.
+        elements: the scene's elements, if it could be parsed.
     """
 
     def __init__(self, message: str, elements: Sequence[ET.Element] = ()) -> None:
@@ -43,18 +42,18 @@ class BundleError(ValueError):
 
 
 def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> bytes:
-    """Pack a scene.
+    """Pack a scene into a bundle.
 
     Args:
-        scene: the XML file. Files are searched relative to it, as in Mitsuba, then beside the file that names them.
-        parameters: values that replace the ``<default>`` values in `scene`.
+        scene: the XML file. References resolve relative to it, as in Mitsuba, then relative to the referencing file.
+        parameters: overrides for the scene's ``<default>`` values.
 
     Returns:
-        The zip. Its BLAKE3 is the digest to submit as ``--scene blob:DIGEST``.
+        The zip archive. Submit its BLAKE3 digest as ``--scene blob:DIGEST``.
 
     Raises:
-        BundleError: the XML is not valid, a file is missing, the name of a file contains a parameter (``$name``), or
-            the scene does not have one of the `parameters`.
+        BundleError: the XML is invalid, a file is missing, a file name contains a parameter (``$name``), or one of the
+            `parameters` is unknown.
         OSError: a file cannot be read.
     """
     files: dict[str, bytes] = {}
@@ -66,7 +65,7 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] = _NO_PARAMETERS) -> 
 
 
 def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
-    """Replace the values of the ``<default>`` elements with these names."""
+    """Override the values of the matching ``<default>`` elements."""
     for name, value in parameters.items():
         defaults = [node for node in tree.iter("default") if node.get("name") == name]
         if not defaults:
@@ -78,10 +77,10 @@ def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: P
 
 
 def read_bundle(data: bytes) -> list[ET.Element]:
-    """Check a bundle as a node does, and return the elements of its scene, with the values of their parameters.
+    """Validate a bundle as a node would, and return its scene elements with parameters substituted.
 
     Raises:
-        BundleError: a node would refuse it.
+        BundleError: a node would reject the bundle.
     """
     elements = []
     with tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
@@ -94,7 +93,7 @@ def read_bundle(data: bytes) -> list[ET.Element]:
 
 
 def read_frame_settings(elements: Sequence[ET.Element]) -> dict[str, int]:
-    """Return the ``width``, ``height`` and ``samples`` of the first camera of a scene, as far as it sets them."""
+    """Return whichever of ``width``, ``height`` and ``samples`` the scene's first sensor defines."""
     sensor = next(element for element in elements if element.tag == "sensor")
     xpaths = {"width": "film/*[@name='width']", "height": "film/*[@name='height']"}
     xpaths["samples"] = "sampler/*[@name='sample_count']"
@@ -115,13 +114,9 @@ def _pack_document(
     depth: int,
     parameters: Mapping[str, str] = _NO_PARAMETERS,
 ) -> bytes:
-    """Put every file that an XML file names into the dictionary `files`.
+    """Add every file that a document references to `files`, and return the XML rewritten to use archive names.
 
-    Return the XML. In it, the names inside the bundle replace the paths on this machine.
-
-    Args:
-        included: the results for files that were included before. Otherwise 15 files that each include the next one
-            ten times would take years.
+    `include_cache` prevents exponential blowup: 15 files that each include the next ten times would take years.
     """
     if depth > MAX_INCLUDE_DEPTH:
         raise BundleError(
@@ -173,13 +168,13 @@ def _resolve_file(name: str, document: Path, root: Path) -> Path:
 
 def _archive_name(source: Path, content: bytes) -> str:
     digest = hashlib.sha256(content).hexdigest()[:16]
-    # Keep the suffix: the renderer detects the format by it.
+    # Keep the suffix, from which the renderer detects the format.
     return f"files/{digest}-{_UNSAFE_CHARS.sub('_', source.name)}"
 
 
 def _build_zip(files: dict[str, bytes]) -> bytes:
     buffer = io.BytesIO()
-    # Do not compress the files: compressed bytes depend on the version of zlib.
+    # Store files uncompressed, because compressed output varies between zlib versions.
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as archive:
         for name in sorted(files):
             entry = zipfile.ZipInfo(name, _EPOCH)

@@ -1,1 +1,1 @@
-"""``raftctl run`` and ``raftctl submit``: from a command line to a submission. Read `run` first."""
+"""``raftctl run`` and ``raftctl submit``, which turn a command line into a submission. Start with `run`."""

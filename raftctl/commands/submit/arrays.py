@@ -1,4 +1,4 @@
-"""Reads the options that make an array of tasks: ``--array``, ``--each``, ``--each-line``, ``--each-row``."""
+"""Parsing of the job array options: ``--array``, ``--each``, ``--each-line`` and ``--each-row``."""
 
 import csv
 import glob
@@ -20,18 +20,15 @@ from raftctl.errors import UsageError
 _NAME_PATTERN = r"\w[\w.-]*"
 _RANGE_PATTERN = r"(?a)(\d{1,18})\.\.(\d{1,18})"
 _MAX_RANGE_SIZE = 1_000_000
-"""How many numbers ``1..10`` may stand for, to limit the memory of raftctl. The limit of the cluster is lower."""
+"""Caps ranges such as ``1..10`` to bound raftctl's memory use. The cluster's own limit is lower."""
 _BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 
 
 def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequence[str]) -> ArrayRange | None:
-    """Return the array that the options describe; None for a single task.
-
-    Args:
-        args: the arguments of the task.
+    """Build the job array that the options describe, or return None for a single task.
 
     Raises:
-        UsageError: an option has a wrong value, options contradict each other, or values would not be used.
+        UsageError: an option is invalid, options conflict, or a parameter is never used.
     """
     if [*task_options.value_files, task_options.stdin].count("-") > 1:
         raise UsageError(
@@ -68,10 +65,10 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
             "--array cannot be combined with --each, --each-line and --each-row", "--each n=0..9"
         )
     if values or task_options.array is not None:
-        if not task_options.literal_braces:  # the SDK sees neither --into nor the local paths of --in
+        if not task_options.literal_braces:  # the SDK cannot validate --into or local --in paths
             validate_braces((*templates, task_options.into), (*header, *values))
         _check_placeholders(task_options, templates, tuple(values), table)
-    if values and "" not in values and any("{}" in arg for arg in args):  # as in `find {dir} -exec rm {} +`
+    if values and "" not in values and any("{}" in arg for arg in args):  # e.g. `find {dir} -exec rm {} +`
         output.notify(
             options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}"
         )
@@ -84,10 +81,10 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
 
 
 def parse_each(text: str) -> tuple[str, Sequence[str]]:
-    """Read ``lr=0.1,0.01``: a name and its values.
+    """Parse ``lr=0.1,0.01`` into a parameter name and its values.
 
-    ``1..10`` stands for the numbers from 1 to 10, and ``001..100`` for numbers of three digits. A value that contains a
-    comma is in double quotes, as in CSV. A pattern such as ``*.bam`` stands for files, unless it is in double quotes.
+    ``1..10`` expands to an inclusive range, and ``001..100`` to a zero-padded one. Values that contain commas are
+    double-quoted, as in CSV. Unquoted globs such as ``*.bam`` expand to file names.
     """
     name, equals, raw_values = text.partition("=")
     if not equals or not re.fullmatch(_NAME_PATTERN, name):
@@ -110,7 +107,7 @@ def parse_each(text: str) -> tuple[str, Sequence[str]]:
 
 
 def _expand_glob(name: str, pattern: str) -> list[str]:
-    """Return the files that match a pattern. A value with only ``?`` or ``[``, such as a URL, need not match any."""
+    """Return the matching paths. Only a ``*`` requires a match, since ``?`` and ``[`` also occur in URLs."""
     is_pattern = glob.has_magic(pattern) and "\0" not in pattern
     paths = glob_paths(os.path.expanduser(pattern)) if is_pattern else []
     if "*" in pattern and not paths:
@@ -118,11 +115,11 @@ def _expand_glob(name: str, pattern: str) -> list[str]:
             f"--each {name}: no file matches {pattern!r}",
             f"""if you mean the text itself, put it in double quotes: --each '{name}="{pattern}"'""",
         )
-    return [f"./{name}" if name[0] == "-" else name for name in paths]  # a file must not become an option
+    return [f"./{name}" if name[0] == "-" else name for name in paths]  # must not parse as an option
 
 
 def _expand_range(value: str) -> Iterable[str]:
-    """Return the numbers that ``1..10`` stands for. Return another value unchanged."""
+    """Expand a range such as ``1..10``. Any other value expands to itself."""
     match = re.fullmatch(_RANGE_PATTERN, value)
     if match is None:
         return (value,)
@@ -147,14 +144,13 @@ def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[s
 
 
 def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
-    """Return the lines of a text without their ends, and how many empty ones were left out.
+    """Return the non-empty lines, without terminators, and the number of empty lines skipped.
 
-    Args:
-        null: a zero byte ends each line, as in the output of ``find -print0``. Then a line can contain any other byte.
+    With `null`, lines are NUL-terminated, as from ``find -print0``, and may contain any other byte.
     """
     parts = data.split(b"\0") if null else data.removeprefix(_BYTE_ORDER_MARK).split(b"\n")
     if not parts[-1]:
-        parts.pop()  # the end of the last line is not a line
+        parts.pop()  # trailing terminator
     if not null:
         parts = [part.removesuffix(b"\r") for part in parts]
     lines = [os.fsdecode(part) for part in parts if part]
@@ -164,10 +160,9 @@ def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
 def _check_placeholders(
     task_options: TaskOptions, templates: Sequence[str], names: tuple[str, ...], columns: Collection[str]
 ) -> None:
-    """Raise UsageError for a placeholder in an option that does not replace it, and for a name that is not used.
+    """Reject unused parameters, and placeholders in options that do not expand them.
 
-    Args:
-        columns: the names that come from a table. The command need not use all of them.
+    `columns` are the parameters from a CSV file, of which the command needs to use only one.
     """
     verbatim_options = {
         "--env": task_options.env,
@@ -193,7 +188,7 @@ def _check_placeholders(
 
 
 def _warn_single_index(options: GlobalOptions, array: str | None) -> None:
-    """Tell a user who may want three tasks that ``--array 3`` makes one."""
+    """Warn that ``--array 3`` creates one task, not three."""
     if array is not None and array.isdecimal() and int(array) > 1:
         last = int(array) - 1
         output.notify(

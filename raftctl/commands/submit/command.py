@@ -1,4 +1,4 @@
-"""``raftctl submit``: submit a task of some kind, an array or a graph."""
+"""``raftctl submit``: submit a task of any kind, a job array or a task graph."""
 
 import re
 from difflib import get_close_matches
@@ -44,17 +44,14 @@ Follow = Annotated[bool, typer.Option("--follow", help="Like --wait, and print t
 
 
 class SubmitCommand(TaskCommand):
-    """The submit command.
-
-    If the command reads an argument of the task as its own option, the error says where to put ``--``.
-    """
+    """Suggests where to put ``--`` when a task argument is mistaken for an option."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        argv, flags = list(args), list_options(self)  # the parser empties `args`
+        argv, flags = list(args), list_options(self)  # the parser consumes `args`
         try:
             extra_args = super().parse_args(ctx, args)
         except Exception as error:
-            # Only NoSuchOption has this attribute. Typer does not export the class.
+            # Detect NoSuchOption by its attribute, because typer does not export the class.
             if hasattr(error, "possibilities"):
                 bad_option = getattr(error, "option_name", "")
                 corrected = insert_separator(argv, flags)
@@ -62,7 +59,7 @@ class SubmitCommand(TaskCommand):
                     corrected = [re.sub(rf"^{re.escape(bad_option)}(?==|$)", matches[0], arg) for arg in argv]
                 _raise_if_corrected(resolve_options(ctx), f"no such option: {bad_option}", argv, corrected)
             raise
-        # In `submit shell sh -c 'echo hi'`, the parser takes -c for --cluster, and 'echo hi' for the name of a cluster.
+        # In `submit shell sh -c 'echo hi'`, -c is parsed as --cluster with the value 'echo hi'.
         options = resolve_options(ctx)
         if (
             "shell" in argv
@@ -71,14 +68,14 @@ class SubmitCommand(TaskCommand):
         ):
             message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
             del flags["-c"]
-            options.cluster = None  # otherwise, `-c` would be added to the suggestion
+            options.cluster = None  # keep `-c` out of the hint
             _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)
         return extra_args
 
     def _check_file_conflicts(self, ctx: Any) -> None:
-        """Raise UsageError for an option that ``--file`` would ignore: the file describes the tasks completely."""
+        """Reject options that ``--file`` would ignore, since the file fully describes the tasks."""
         for parameter in self.params:
             name = parameter.name or ""
             is_allowed = name not in ctx.params or name in ("file", "wait", "request_id")
@@ -90,11 +87,11 @@ class SubmitCommand(TaskCommand):
 def _raise_if_corrected(
     options: GlobalOptions, message: str, original: list[str], corrected: list[str]
 ) -> None:
-    """Raise UsageError with the corrected command, if the words after ``submit`` differ from what was meant."""
+    """Raise UsageError with the corrected command as its hint, unless the arguments are unchanged."""
     if corrected != original:
         argv = [*options.argv[: -len(original)], *corrected]
         kind = corrected[corrected.index("--") - 1] if "--" in corrected else ""
-        if kind.endswith(".py") or "/" in kind:  # a program in the place of the kind
+        if kind.endswith(".py") or "/" in kind:  # a program, not a task kind
             raise UsageError(message, suggest_run(argv)) from None
         raise UsageError(message, (kind == "shell" and suggest_run(argv)) or format_command(argv)) from None
 
@@ -148,10 +145,10 @@ async def submit(
 async def _submit_file(
     options: GlobalOptions, client: AsyncClient, path: str, request_id: str, *, wait: bool
 ) -> None:
-    """Submit the tasks or the graph in a file.
+    """Submit the tasks or task graph in a file.
 
-    `request_id` is for submissions that contain no request id. If there are several, ``-0``, ``-1``, ... is appended.
-    If the user repeats the command with this ``--request-id``, no task is submitted twice.
+    `request_id` is the default for submissions without their own, suffixed with ``-0``, ``-1``, ... if there are
+    several. Rerunning the command with that ``--request-id`` is therefore idempotent.
     """
     parsed = await load_submissions(path, DependencyResolver(options, client), options.explicit_timeout_s)
     add_defaults = UserDefaults(options, client).apply

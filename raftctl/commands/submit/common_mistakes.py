@@ -1,4 +1,4 @@
-"""Command lines that ``submit`` and ``run`` could execute, but that probably mean something else."""
+"""Detection of ``submit`` and ``run`` command lines that are valid but probably unintended."""
 
 import os
 import re
@@ -18,20 +18,20 @@ from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
-"""Programs that replace ``{}`` themselves."""
+"""Programs that expand ``{}`` themselves."""
 
 _INTERACTIVE_PROGRAMS = ("bash", "sh", "zsh", "python", "python3", "ipython")
-"""Programs that read commands from the terminal if they have no arguments."""
+"""Programs that start an interactive session when run without arguments."""
 
 _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
-"""What a shell writes in place of ``<(...)``. bash and zsh choose numbers from 10 on."""
+"""Matches the path from a process substitution, ``<(...)``. bash and zsh use descriptors 10 and above."""
 
 
 def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
-    """Raise UsageError for a number after ``-c``, a script as a ``python`` task, and missing or wrong quotes."""
+    """Reject ``-c`` used as a CPU count, a script submitted as a ``python`` task, and quoting mistakes."""
     cluster = options.cluster
     if cluster is not None and cluster.isdecimal() and cluster not in cluster_names():
-        options.cluster = None  # otherwise, `-c` would be added to the suggestion
+        options.cluster = None  # keep `-c` out of the hint
         raise UsageError(
             f"-c names a cluster, and there is no cluster {cluster!r}",
             find_equivalent(["run", "--cpus-per-task"]),
@@ -56,7 +56,7 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
 
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
-    """Print notes about a program that was submitted to run in the background, if the user may expect more."""
+    """Warn about likely surprises when a program runs in the background."""
     if not options.for_scripts and _is_file(sys.stdout):
         notify(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
     if submission.array is None:
@@ -64,21 +64,21 @@ def warn_detached(options: GlobalOptions, submission: Submission, ident: str) ->
 
 
 def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
-    """Print a note for each variable of the user that a task with GPUs does not get."""
+    """Warn about environment variables that the node overrides for GPU tasks."""
     for name in GPU_VARIABLES if submission.gpus else ():
         if name in submission.env or (name == GPU_ORDER and name in os.environ):
             notify(options, f"note: your value of {name} is not used: with --gpus, the node chooses the GPUs")
 
 
 def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
-    """Print a note if one program runs with ``{}`` as an argument, because no values were given."""
+    """Warn that ``{}`` is passed literally, because the task is not part of an array."""
     if "{}" in argv and os.path.basename(argv[0]) not in _PLACEHOLDER_PROGRAMS:
         example = find_equivalent(["parallel"])
         notify(options, f"note: {{}} is an argument of the program here; to run it for each value: {example}")
 
 
 def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:
-    """Print a note if a program without input reads commands from a terminal: it ends at once."""
+    """Warn that an interactive program has no terminal, which makes it exit immediately."""
     if len(argv) == 1 and os.path.basename(argv[0]) in _INTERACTIVE_PROGRAMS:
         notify(options, f"note: {argv[0]} gets no input, because tasks have no terminal")
 
@@ -86,5 +86,5 @@ def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:
 def _is_file(stream: TextIO) -> bool:
     try:
         return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
-    except OSError:  # it is closed, or an object that only collects text
+    except OSError:  # closed, or an in-memory stream
         return False

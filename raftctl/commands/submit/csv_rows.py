@@ -1,4 +1,4 @@
-"""Reads the table of ``--each-row``."""
+"""CSV and TSV parsing for ``--each-row``."""
 
 import csv
 import io
@@ -13,20 +13,20 @@ from raftctl.commands.submit.option_values import read_input
 from raftctl.errors import UsageError
 
 _MAX_STORED_COLUMNS = 16
-"""Tasks keep all cells of their row, for lists. Of a wider table, only the first and those that the command uses."""
+"""Tasks store their whole row for listings. In wider tables, they store only the first and referenced columns."""
 
 
 def read_table(
     options: GlobalOptions, path: str, templates: Sequence[str], other_names: tuple[str, ...]
 ) -> tuple[tuple[str, ...], dict[str, Sequence[str]]]:
-    """Return all column names of a CSV or TSV file, and the columns that tasks keep. Skip unnamed columns.
+    """Return all column names, and the columns to store with the tasks. Unnamed columns are skipped.
 
     Args:
-        texts: the texts of the task in which values are replaced.
-        others: the names whose values come from other options.
+        templates: the task's strings that may contain placeholders.
+        other_names: parameters defined by other options.
 
     Raises:
-        UsageError: the table is malformed, or lacks a column or a cell that the texts need.
+        UsageError: the file is malformed, or a referenced column or cell is missing.
     """
     source = "standard input" if path == "-" else path
     rows = _parse_rows(
@@ -40,7 +40,7 @@ def read_table(
     used_names = {
         name for name, _ in find_placeholders(templates, (*names, *other_names)).values() if name in names
     }
-    # If the command has only {1}, as in GNU parallel, a first row that begins with 1 is not a header.
+    # With only GNU parallel-style placeholders such as {1}, a first row that starts with 1 is not a header.
     if all(map(str.isdecimal, used_names)):
         raise UsageError(
             f"{source} has no column that the command uses; "
@@ -62,7 +62,7 @@ def read_table(
         ]:
             raise UsageError(f"{source}, line {lineno}: the cell of {empty[0]} is empty")
     valid = [name for name in names if name.isprintable() and len(name) <= MAX_KIND_CHARS]
-    # The first column names the task. In the output of `task list -o csv`, that is the first of the values.
+    # The first column labels the task. In `task list -o csv` output, use the first one after the built-in columns.
     builtin = views.data.CSV_COLUMNS
     custom = header[len(builtin) :] if header[:3] == list(builtin[:3]) else header
     stored = used_names.union(
@@ -73,24 +73,24 @@ def read_table(
 
 
 def _parse_header(header: Sequence[str]) -> list[str | None]:
-    """Return the name of each column; None for a column that is left out.
+    """Return each column's name, or None for columns to skip.
 
-    In the output of ``task list -o csv``, ``name`` is the name of the task, and ``{name}`` and ``{}`` are its values.
+    In ``task list -o csv`` output, ``name`` is the task name, while ``{name}`` and ``{}`` are array parameters.
     """
     braced = {cell: cell[1:-1] for cell in header if cell.startswith("{") and cell.endswith("}")}
     return [braced.get(cell, cell) if cell and f"{{{cell}}}" not in braced else None for cell in header]
 
 
 def _detect_delimiter(text: str) -> str:
-    """Return what separates the cells. Spreadsheets in Europe write semicolons, and do not put commas in quotes."""
+    """Guess the delimiter. European spreadsheets use semicolons and leave commas unquoted."""
     header, *rows = re.findall(r"[^\r\n]+", re.sub(r'"[^"]*"', "x", text)) or [""]
     candidates = [char for char in "\t;," if char in header]
     return max(candidates, key=lambda char: sum(char in row for row in rows), default=",")
 
 
 def _parse_rows(text: str, source: str) -> dict[int, list[str]]:
-    """Return the rows by the number of their first line, without those that have only empty cells."""
-    if directive := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # a first line for Excel
+    """Return the non-blank rows, keyed by starting line number."""
+    if directive := re.match(r'(?i)"?sep=([^"\r\n ])"?\1*(?=[\r\n])', text):  # Excel's sep= line
         text = text[directive.end() :]
     delimiter = directive[1] if directive else _detect_delimiter(text)
     reader = csv.reader(

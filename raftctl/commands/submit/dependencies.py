@@ -1,4 +1,4 @@
-"""Finds the tasks and jobs that a submission refers to with ``--after`` and ``--in``."""
+"""Resolution of the tasks and jobs that ``--after`` and ``--in`` refer to."""
 
 import contextlib
 import re
@@ -14,9 +14,9 @@ from raftctl.errors import UsageError
 
 
 class DependencyResolver:
-    """Replaces names, ranges, lists and ``last`` by ids.
+    """Resolves selectors (names, ranges, lists and ``last``) to ids.
 
-    Each word is looked up only once, because thousands of submissions in a file can contain it.
+    Lookups are cached, because thousands of submissions in a file may use the same selector.
     """
 
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
@@ -25,13 +25,12 @@ class DependencyResolver:
         self._cache: dict[tuple[str, bool], list[selectors.Resolution]] = {}
 
     async def resolve(self, after: Iterable[str], after_each: Iterable[str] = ()) -> tuple[Dependency, ...]:
-        """Read values of ``--after``, such as ``map``, ``t1,t4:any`` (both may fail) and ``t1:any,t4`` (only t1).
+        """Resolve ``--after`` and ``--after-each`` values to dependencies.
 
-        Args:
-            each: values of ``--after-each``.
+        A condition applies to the list before it: ``t1,t4:any`` allows both tasks to fail, ``t1:any,t4`` only t1.
 
         Raises:
-            UnknownName: no task or job has such a name.
+            UnknownName: a name matches no task or job.
         """
         parts = [
             split_condition(part)
@@ -41,7 +40,7 @@ class DependencyResolver:
         parts += [(selector, Condition.EACH) for selector in after_each]
         dependencies = []
         for selector, condition in parts:
-            # With several, ``:failed`` would need all of them to fail, so an alarm would miss a failure.
+            # With several matches, ``:failed`` would require all of them to fail, and an alert would miss a failure.
             only_newest = condition in (Condition.EACH, Condition.FAILED)
             for resolution in await self._lookup(selector, only_newest=only_newest):
                 ids = [resolution.newest] if only_newest else resolution.ids
@@ -52,12 +51,12 @@ class DependencyResolver:
         return tuple(dependencies)
 
     async def resolve_inputs(self, text: str) -> list[str]:
-        """Return the `Submission.inputs` for ``map:*.csv``, or for ``map``, which means all files of these tasks.
+        """Resolve ``map:*.csv``, or ``map`` for all output files, to `Submission.inputs` entries.
 
         Raises:
-            UnknownName: no task or job has such a name.
+            UnknownName: the name matches no task or job.
         """
-        # A name can contain colons, too. So try the text before each colon, and the whole text.
+        # Names may contain colons, so try the prefix before each colon, then the whole string.
         first, *rest = [match.start() for match in re.finditer(r":|\Z", text)]
         for end in (first, *rest):
             with contextlib.suppress(UnknownName):
@@ -74,11 +73,11 @@ class DependencyResolver:
 
 
 def split_condition(text: str) -> tuple[str, Condition]:
-    """Separate ``:ok``, ``:any`` or ``:failed`` from the tasks that a dependency names."""
+    """Split a dependency into its selector and its ``:ok``, ``:any`` or ``:failed`` condition."""
     selector, colon, condition = text.rpartition(":")
     if colon and condition in ("ok", "any", "failed"):
         return selector, Condition(condition)
-    if re.fullmatch(r"[tj]\d+|last", selector):  # otherwise, the colon can be part of a name
+    if re.fullmatch(r"[tj]\d+|last", selector):  # otherwise the colon may be part of a name
         raise UsageError(
             f"{text}: the condition of a dependency is ok, any or failed, not {condition!r}",
             f"{selector}:any",

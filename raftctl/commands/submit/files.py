@@ -1,4 +1,4 @@
-"""Stores the input files of a task in the cluster."""
+"""Validation of a task's file options, and upload of its input files."""
 
 import glob
 import os
@@ -40,11 +40,11 @@ from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, attach_filename
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
-"""Values of ``--in`` that are paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png`` and ``2024-01``."""
+"""``--in`` values treated as paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png``, ``2024-01``."""
 
 _QUOTED = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
 _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|<>()])+)"
-"""Its group is the word after a ``>`` in a command line. It also matches quotes and ``>>``, to skip them."""
+"""Captures the target of a ``>`` redirection. Quoted strings and ``>>`` are matched only to skip them."""
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _STDIN_NOTICE_DELAY_S = 2.0
@@ -58,11 +58,11 @@ async def attach_files(
     submission: Submission,
     task_options: TaskOptions,
 ) -> Submission:
-    """Store the files of ``--in``, ``--stdin`` and ``--project``, and return the submission with their digests.
+    """Upload the ``--in``, ``--stdin`` and ``--project`` files, and return the submission with their digests.
 
     Raises:
-        UsageError: a file does not exist, or the task runs a local program that is not among its input files.
-        InvalidRequest: the task cannot run in the directory that the user has chosen.
+        UsageError: a file is missing, or the task runs a local program that is not among its inputs.
+        InvalidRequest: the task cannot run in the requested working directory.
     """
     _check_file_options(submission, task_options)
     local_paths, upstream = await _split_inputs(resolver, task_options.inputs or ())
@@ -118,11 +118,11 @@ def _check_file_options(submission: Submission, task_options: TaskOptions) -> No
 
 
 def _check_log_files(submission: Submission, directory: str, *, is_local: bool) -> None:
-    """Raise UsageError if a file of ``--stdout`` or ``--stderr`` would be lost, or cannot be written.
+    """Reject ``--stdout`` and ``--stderr`` files that would be lost or are not writable.
 
     Args:
-        directory: that of the task; empty if it is deleted afterwards.
-        is_local: whether the nodes are on this machine. Others have other disks and users.
+        directory: the task's working directory; empty if it is temporary.
+        is_local: whether the nodes run on this machine. Remote file systems and permissions cannot be checked.
     """
     writers: dict[str, int] = {}
     for option, name in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
@@ -147,11 +147,11 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
 
 
 def _warn_shared_redirect(options: GlobalOptions, submission: Submission, directory: str) -> None:
-    """Print a note if a ``>`` with a placeholder gives several tasks the same file. See `_check_log_files`."""
+    """Warn if a ``>`` target expands to the same file for several tasks. Compare `_check_log_files`."""
     match = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
     if match is None or submission.array is None:
         return
-    line = re.split(r"\bcd [^;&\n]*\{", match[1])[0]  # after `cd {dir}`, equal names can be different files
+    line = re.split(r"\bcd [^;&\n]*\{", match[1])[0]  # after `cd {dir}`, equal names may be different files
     writers: dict[str, int] = {}
     for token in re.findall(_REDIRECTION, line):
         target = os.path.expandvars(re.sub(r"""['"\\]""", "", token))
@@ -166,7 +166,7 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
 
 
 def _expand_template(template: str, submission: Submission) -> list[str]:
-    """Return a text with the values of each task. Stop after 100,000 tasks, to keep the checks quick."""
+    """Expand a template for each task, up to 100,000 of them to keep validation fast."""
     if (array := submission.array) is None:
         return [template]
     indexes = map(array.index_at, range(min(array.size, 100_000)))
@@ -174,7 +174,7 @@ def _expand_template(template: str, submission: Submission) -> list[str]:
 
 
 def _check_writable(option: str, directories: Iterable[str]) -> None:
-    """Raise UsageError unless files can be created in each directory, or in its nearest parent that exists."""
+    """Raise UsageError unless each directory, or its nearest existing ancestor, is writable."""
     for directory in dict.fromkeys(map(_find_existing_ancestor, directories)):
         try:
             tempfile.TemporaryFile(dir=directory).close()
@@ -190,12 +190,12 @@ def _find_existing_ancestor(path: str) -> str:
 
 
 def _is_local(text: str) -> bool:
-    """Return whether a value of ``--in`` names local files. A file takes precedence over a task with the same name."""
+    """Return whether an ``--in`` value refers to local files. A file shadows a task of the same name."""
     return bool(os.path.lexists(text) or _PATH_LIKE.fullmatch(text) or glob.glob(text))
 
 
 async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Separate local files from files of earlier tasks, such as ``t17:model.bin`` and ``map:*.csv``."""
+    """Split inputs into local paths and upstream task outputs, such as ``t17:model.bin`` or ``map:*.csv``."""
     local_paths: list[str] = []
     upstream: list[str] = []
     for text in inputs:
@@ -207,23 +207,22 @@ async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> 
         except UnknownName:
             if ":" in text and "{" not in text:
                 raise
-            local_paths.append(text)  # a missing file, or one for each task of an array
+            local_paths.append(text)  # a missing file, or a per-task template
     return local_paths, upstream
 
 
 @contextmanager
 def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
-    """Yield the standard input of a task: as bytes, or as a file if it is larger than `INLINE_BYTES`.
+    """Yield the task's stdin as bytes, or as a path if it exceeds `INLINE_BYTES`.
 
-    Args:
-        name: a file or a pipe; ``-`` is the standard input of this command.
+    `name` is a file, a pipe, or ``-`` for raftctl's own stdin.
     """
     path = Path(name)
     if name != "-" and path.is_file() and path.stat().st_size > INLINE_BYTES:
         yield path
         return
     label = "standard input" if name == "-" else sanitize(name)
-    # If the stream does not end soon, say what raftctl waits for: the program may not even read it.
+    # Explain a long wait for EOF: the program may not need any input.
     text = f"waiting for the end of {label}; if the program needs none: </dev/null"
     notice = Timer(_STDIN_NOTICE_DELAY_S, output.notify, (options, text))
     with ExitStack() as cleanup:
@@ -243,10 +242,10 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
 
 
 def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_device: bool) -> None:
-    """Copy a stream. One without an end, such as ``/dev/zero`` or the output of ``yes``, must not fill the disk.
+    """Copy a stream without letting an endless one, such as ``/dev/zero`` or ``yes``, fill the disk.
 
     Raises:
-        UsageError: it is a device and has more than MAX_STREAM_BYTES, or the disk is nearly full.
+        UsageError: a device produced more than `MAX_STREAM_BYTES`, or the disk is nearly full.
     """
     for data in source:
         target.write(data)
@@ -263,7 +262,7 @@ def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_d
 
 
 def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:
-    """Name the pipes, sockets, devices and broken links in the input directories, because they cannot be sent."""
+    """Warn about pipes, sockets, devices and broken symlinks in input directories, which are not uploaded."""
     for path in inputs.values():
         skipped = list_special_files(path) if path.is_dir() else {}
         for name, label in islice(skipped.items(), _MAX_LISTED_FILES):
@@ -276,13 +275,10 @@ def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> N
 
 
 def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:
-    """Check that the input files of a task contain its program and the files that are arguments of the program.
+    """Check that local files on the command line are among the task's inputs.
 
-    If the program is missing, raise UsageError. If another file is missing, print a note.
-
-    Args:
-        args: the program and its arguments.
-        files: the names of the input files, and patterns for those of earlier tasks.
+    A missing program raises UsageError; any other missing file is only a warning. `files` holds the input file names
+    and the patterns for upstream outputs.
     """
     if list(args[:2]) == ["sh", "-c"]:  # `run 'python train.py'`
         args = ["sh", *" ".join(args[2:]).split()]
@@ -296,7 +292,7 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
         ):
             continue
         if position == 0 and "/" not in arg:
-            continue  # a program such as `python`: it comes from PATH, even if a file here has the same name
+            continue  # a bare name such as `python` is looked up on PATH, even if a local file matches
         hint = f"--in {shlex.quote(name)}"
         if position == 0:
             raise UsageError(

@@ -1,4 +1,4 @@
-"""Reads the values of options that submit tasks, such as ``--array 0-99%4`` and ``--backoff exp:1s..60s``."""
+"""Parsers for task option values, such as ``--array 0-99%4`` and ``--backoff exp:1s..60s``."""
 
 import itertools
 import re
@@ -14,12 +14,12 @@ from raftd.scheduler.state.resources import new_needs
 
 _INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::(\d{1,18}))?)?"
 _MAX_INDEXES = 1_000_000
-"""How many array indexes raftctl accepts, to limit its own memory. The limit of the cluster is lower."""
+"""Bounds raftctl's memory use. The cluster's own limit is lower."""
 _BACKOFF_PATTERN = r"exp:([^.]+)\.\.(.+)"
 
 
 def parse_pair(option: str, text: str) -> tuple[str, str]:
-    """Read ``K=V``."""
+    """Parse ``K=V``."""
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise UsageError(f"{option} {text!r} is not of the form K=V", f"{option} NAME=VALUE")
@@ -32,10 +32,9 @@ def read_input(path: str, timeout_s: float | None = None, *, max_bytes: int | No
 
 
 def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayRange | None:
-    """Read the indexes of an array: ``0-63``, ``4,8,15`` or ``1-9:2``. With ``%4`` after it, 4 tasks run at a time.
+    """Parse array indexes (``0-63``, ``4,8,15``, ``1-9:2``) with an optional concurrency limit (``%4``).
 
-    Args:
-        at_once: the same as the number after ``%``; 0 if it was not given.
+    `at_once` is the same limit from ``--at-once``, or 0 if unset.
     """
     if text is None:
         for option, value in (("--max-failures", max_failures), ("--at-once", at_once)):
@@ -52,7 +51,7 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
         )
     max_running = int(limit or at_once)
     [first, *rest] = ranges
-    # A single range needs little memory, so do not check its size here. The cluster refuses a range that is too large.
+    # A contiguous range takes little memory, so leave its size check to the cluster.
     if not rest and first.step == 1:
         return ArrayRange(first[0], first[-1], max_failures, max_running=max_running)
     if sum(map(len, ranges)) > _MAX_INDEXES:
@@ -63,7 +62,7 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
 
 
 def _parse_indexes(text: str, part: str) -> range:
-    """Return the indexes that one part of the list names: ``7``, ``0-63`` or ``1-9:2``."""
+    """Parse one item of an index list: ``7``, ``0-63`` or ``1-9:2``."""
     match = re.fullmatch(_INDEXES_PATTERN, part)
     indexes = (
         range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1) or 1) if match else range(0)
@@ -74,7 +73,7 @@ def _parse_indexes(text: str, part: str) -> range:
 
 
 def parse_backoff(text: str | None) -> Backoff | None:
-    """Read ``exp:1s..60s``: the first and the longest pause between retries. None means the cluster's default."""
+    """Parse ``exp:1s..60s``, the initial and maximum retry delay. None selects the cluster default."""
     if text is None:
         return None
     match = re.fullmatch(_BACKOFF_PATTERN, text)
@@ -90,17 +89,17 @@ def parse_backoff(text: str | None) -> Backoff | None:
 
 
 def parse_optional_ms(text: str) -> int:
-    """Read ``5m``. An empty text is 0, which means no limit or no delay."""
+    """Parse a duration such as ``5m``. An empty string yields 0: no limit or no delay."""
     return parse_duration_ms(text) if text else 0
 
 
 def parse_grace_ms(text: str) -> int:
-    """Read ``2m``. An empty text is 0, which means the grace of the node. So ``0s`` becomes the shortest time."""
+    """Parse a grace period. An empty string yields 0, the node's default, so ``0s`` is rounded up to 1 ms."""
     return max(1, parse_duration_ms(text)) if text else 0
 
 
 def parse_limits(specs: Iterable[str]) -> dict[str, int]:
-    """Read limits such as ``db=2``."""
+    """Parse concurrency limits such as ``db=2``."""
     limits: dict[str, int] = {}
     for text in specs:
         name, _, count = text.partition("=")
@@ -110,7 +109,7 @@ def parse_limits(specs: Iterable[str]) -> dict[str, int]:
 
 
 def check_resources(submission: Submission) -> None:
-    """Raise UsageError for wrong memory, GPUs or limits, before any file of the task is stored."""
+    """Raise UsageError for invalid memory, GPU or limit requests, before any file is uploaded."""
     try:
         new_needs(submission.mem, submission.gpus, submission.limits)
     except InvalidRequest as error:

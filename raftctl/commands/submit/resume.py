@@ -1,7 +1,9 @@
-"""``run --resume``: submits only the tasks that have not succeeded before and are not on their way.
+"""``run --resume``: skip tasks that already succeeded or are still queued or running.
 
-The request id comes from the newest task with the name. So of two commands that have found the same tasks, the cluster
-accepts only one. The other one gets the same answer if it has asked for the same, and otherwise looks again.
+`fetch_history` gathers the prior tasks, `plan_resume` matches them without I/O, and `resume` executes the plan.
+
+The request id is derived from the newest task with the same name, so when two commands race on the same history, the
+cluster accepts only one. The loser receives the same response if its request was identical, and otherwise replans.
 """
 
 import asyncio
@@ -54,7 +56,7 @@ from raftctl.errors import CliError
 from raftd.errors import BlobNotFound, RequestIdConflict
 
 _REUSABLE_STATES = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
-"""The states of tasks that need not be submitted again, the best first."""
+"""In order of preference."""
 
 _POLL_INTERVAL_S = 0.2
 
@@ -179,17 +181,15 @@ def _input_set(files: Mapping[str, str], upstream: Iterable[str]) -> set[tuple[s
 
 
 async def fetch_history(client: AsyncClient, submission: Submission) -> History:
-    """Compare a submission with the caller's tasks that have its name. `line` is as in `Comparison`.
+    """Fetch the caller's tasks with the submission's name, and everything needed to compare them.
 
     Raises:
-        CliError: some of these tasks have no record yet, so their values are unknown.
+        CliError: some of those tasks have no record yet, so their parameters are unknown.
     """
     owner = (await client.whoami()).owner
     tasks = [task async for task in client.tasks(name=submission.name, owner=owner, without_runs=True)]
     for position in range(len(tasks)):
-        while (
-            attempt := tasks[position].last_attempt
-        ) and attempt.stopping:  # it may be cancelled, or run again
+        while (attempt := tasks[position].last_attempt) and attempt.stopping:  # may be cancelled or requeued
             await asyncio.sleep(_POLL_INTERVAL_S)
             tasks[position] = await client.task(tasks[position].task_id)
     task_ids = {task.task_id for task in tasks}
@@ -213,7 +213,7 @@ async def fetch_history(client: AsyncClient, submission: Submission) -> History:
 
 
 def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -> dict[str, str]:
-    """Return the succeeded tasks whose ``--stdout`` file is missing, or belongs to a later task, as in `Comparison`."""
+    """Return a reason, by task id, for each successful task whose ``--stdout`` file is missing or overwritten."""
     lost = {}
     writers: dict[Path, str] = {}
     for task in reversed(tasks):
@@ -223,7 +223,7 @@ def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
         if task.state is not TaskState.SUCCEEDED:
             continue
         path = Path(directory, from_utf8(task.stdout))
-        if writer != task.task_id:  # it may have failed after half of the file
+        if writer != task.task_id:  # the later task may have left a partial file
             lost[task.task_id] = f"wrote {task.stdout}, which now belongs to {writer}"
         elif shared_root and path.is_relative_to(shared_root) and not path.exists():
             lost[task.task_id] = f"wrote {task.stdout}, which is missing"
@@ -231,7 +231,7 @@ def _find_lost_stdout(tasks: Sequence[Task], directory: str, shared_root: str) -
 
 
 async def _find_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[str]:
-    """Return the ids of the tasks that have a lost result or output file."""
+    """Return the ids of tasks whose result or output files have no replica left."""
     blobs = [
         (task.task_id, blob.digest)
         for task in tasks
@@ -241,19 +241,19 @@ async def _find_lost_results(client: AsyncClient, tasks: Sequence[Task]) -> set[
     lost = set()
     if blobs and (await client.status(recent_count=0)).lost_blobs:
         for task_id, digest in blobs:  # only operators may list the lost blobs
-            with suppress(BlobNotFound):  # a backup has left it out on purpose
+            with suppress(BlobNotFound):  # deliberately excluded from a backup
                 if not (await client.blob_stat(digest)).holders:
                     lost.add(task_id)
     return lost
 
 
 async def _count_unfinished(client: AsyncClient, job_id: str) -> int:
-    """Return how many unfinished tasks of a job have records."""
+    """Count the job's unfinished tasks that have a record."""
     return len([1 async for _ in client.tasks(job_id=job_id, states=[TaskState.PENDING, TaskState.RUNNING])])
 
 
 async def _fetch_upstream(client: AsyncClient, job_id: str) -> dict[int | None, str]:
-    """Return the tasks from which ``--after-each`` takes files, as the cluster would choose them now."""
+    """Return, by array index, the tasks whose files the cluster would currently use for ``--after-each``."""
     reused = await client.reused_tasks(job_id)
     tasks = [task async for task in client.tasks(task_ids=[*(await client.job(job_id)).task_ids, *reused])]
     task_ids = {}
@@ -268,7 +268,7 @@ async def _fetch_upstream(client: AsyncClient, job_id: str) -> dict[int | None, 
 async def _submit_missing(
     options: GlobalOptions, client: AsyncClient, submission: Submission, line: str
 ) -> tuple[ResumePlan, Accepted | None]:
-    """Submit the tasks that do not exist. Return what existed before, and the answer if any task was missing."""
+    """Submit the missing tasks. Return the plan and the response, which is None if nothing was missing."""
     owner = (await client.whoami()).owner
     plan, salt = plan_resume(submission, line, await fetch_history(client, submission)), 0
     while plan.missing:
@@ -282,12 +282,12 @@ async def _submit_missing(
             remainder = replace(submission, array=array, request_id=RESUME_ID_PREFIX + digest[:32])
             [accepted] = await send(options, client, remainder, show_ids=False)
         except RequestIdConflict:
-            pass  # another command was faster, and its tasks may not be all that this one needs
+            pass  # lost a race with another command, which may not have submitted everything we need
         if accepted is not None and not accepted.duplicate:
             return plan, accepted
         new_plan = plan_resume(submission, line, await fetch_history(client, submission))
         if [task.task_id for task in new_plan.prior[-1:]] == newest:
-            salt += 1  # the cluster still knows the id, but its tasks were deleted
+            salt += 1  # the request id is still recorded, but its tasks were deleted
         elif accepted is not None:
             return plan, accepted
         plan = new_plan
@@ -301,10 +301,10 @@ async def resume(
     line: str,
     downloader: Downloader | None,
 ) -> None:
-    """Submit the missing tasks, wait for all, and fetch their files. Without `downloader`, only submit them.
+    """Submit the missing tasks. Unless `downloader` is None, also wait for all tasks and download their files.
 
     Raises:
-        typer.Exit: a task has not succeeded.
+        typer.Exit: a task did not succeed.
     """
     if downloader is not None:
         submission = prepare_for_wait(client, submission, follow=False)
@@ -336,7 +336,7 @@ async def resume(
         if accepted is not None:
             output.notify(options, format_submitted(accepted))
             if accepted.job_id:
-                cancel = not accepted.duplicate  # otherwise, another command waits for the job
+                cancel = not accepted.duplicate  # a duplicate's job belongs to another command
                 coro = wait_for(
                     options,
                     client,
@@ -359,7 +359,7 @@ async def resume(
 
 
 async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, plan: ResumePlan) -> None:
-    """Without a new job, the name keeps its meaning. Let ``last`` mean the same, and say if these are other tasks."""
+    """Point ``last`` at whatever the name still resolves to, and warn if that differs from the plan."""
     originals = [task for task in plan.prior if task.job_id or task.array_index is None]
     newest = (originals or plan.prior)[-1]
     last.save_submission(client.place, newest.task_id, newest.request_id)
@@ -384,7 +384,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
 async def _follow(
     options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloader: Downloader
 ) -> tuple[list[Task], list[str]]:
-    """Follow tasks that go on after Ctrl-C. Return the same as `print_as_completed`."""
+    """Run `print_as_completed` for tasks that Ctrl-C should leave running."""
     try:
         async with asyncio.timeout(options.explicit_timeout_s):
             return (

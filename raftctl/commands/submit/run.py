@@ -1,4 +1,4 @@
-"""``raftctl run``: run a program on the cluster as if it had been started in this shell, or in the background."""
+"""``raftctl run``: run a program on the cluster, attached to this shell or in the background."""
 
 import os
 import shlex
@@ -57,19 +57,19 @@ Resume = Annotated[
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
-"""Accepted because `submit` has these options. Without -d, `run` always does what they ask for."""
+"""Accepted for symmetry with `submit`. Without -d, `run` always waits and follows."""
 
 
 class RunCommand(TaskCommand):
-    """The run command. Its own failures have an exit code that programs rarely use, as with ``env`` and ``docker``.
+    """Reports raftctl's own failures with an exit code that programs rarely use, like ``env`` and ``docker``.
 
-    With -d there is no exit status of a program, so each failure has its usual exit code.
+    With -d there is no program exit status to collide with, so the usual exit codes apply.
     """
 
     allow_interspersed_args = False  # options after the program belong to the program
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        # The exit code also applies to a wrong option, so look for -d with a parser that raises no errors.
+        # The special exit code covers usage errors too, so detect -d first with a lenient parser.
         lenient_ctx = typer.Context(self, resilient_parsing=True, **self.context_settings)
         params, _, _ = self.make_parser(lenient_ctx).parse_args(list(args))
         if params.get("detach"):
@@ -131,7 +131,7 @@ async def run(
         )
     if task_options.outputs and not detach:
         into = into or os.curdir
-    # A terminal counts as empty input.
+    # A terminal is treated as empty input.
     takes_stdin = (
         task_options.stdin is None
         and "-" not in task_options.value_files
@@ -167,14 +167,14 @@ async def _run(
     *,
     takes_stdin: bool,
 ) -> None:
-    """Submit a program, wait for it, and fetch its files. Without `downloader`, only submit it."""
+    """Submit a program. Unless `downloader` is None, also wait for it and download its files."""
     if task_options.stdin is None and submission.array is None:
         warn_interactive(options, submission.args)
     if downloader is None:
         [ident] = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
         if takes_stdin and (submission.payload or STDIN in submission.files):
-            # Otherwise, a loop with `while read` would end after its first task without any sign.
+            # Without this warning, a `while read` loop would silently stop after its first task.
             notify(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
         if submission.outputs:
             notify(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
@@ -188,7 +188,7 @@ async def _run(
 def _print_commands(
     options: GlobalOptions, submission: Submission, line: str, indexes: Iterable[int | None]
 ) -> None:
-    """Print the command lines of the tasks with these indexes. `line` is the one in quotes, if the user gave one."""
+    """Print the command line for each array index. `line` is the user's quoted shell command, if any."""
     lines = []
     for index in indexes:
         values = submission.array.values_at(index or 0) if submission.array else ()
@@ -202,7 +202,7 @@ def _print_commands(
 async def _build_program_submission(
     options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, program: str, args: list[str]
 ) -> Submission:
-    """Return the submission for a program. A whole command line in quotes runs in a shell, as with ssh."""
+    """Build the submission for a program. A quoted command line runs in a shell, as with ssh."""
     if not looks_unsplit(program):
         return await build_submission(options, client, task_options, "shell", [program, *args])
     if args:

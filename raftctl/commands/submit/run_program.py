@@ -1,4 +1,4 @@
-"""Runs the program of `raftctl run` without -d: submits it, prints its output, and passes signals on to it."""
+"""Attached mode of ``raftctl run``: submit a program, stream its output and forward signals to it."""
 
 import asyncio
 import contextlib
@@ -23,20 +23,20 @@ from raftctl.commands.waiting.messages import format_submitted, post_submit_erro
 from raftd.errors import ExitCode, RaftdError
 
 _SUBMIT_GRACE_S = 1.0
-"""After Ctrl-C, wait this long for the answer to the submission. Then the task is known, and can be cancelled."""
+"""How long to wait for an in-flight submission after Ctrl-C. Cancelling the task requires its id."""
 
 _CANCEL_TIMEOUT_S = 2.0
-"""How long to wait for the answer to a cancellation if stdout has been closed."""
+"""The timeout for cancelling the task after stdout is closed."""
 
 _FIRST_RESERVED_STATUS = 126
-"""From this exit status on, a program could not be started, or a signal has ended it. Shells print a message then."""
+"""Exit statuses from here up mean that the program failed to start or was killed by a signal. Shells report these."""
 
 
 class AttachedProgram:
-    """One program on the cluster that behaves like a child of the user's shell.
+    """A remote program that behaves like a child of the user's shell.
 
-    The first Ctrl-C sends SIGINT to the program, the second cancels its task, and the third ends this command at once.
-    After SIGTERM and SIGHUP, the program goes on without this command.
+    The first Ctrl-C sends it SIGINT, the second cancels its task, and the third exits raftctl immediately. SIGTERM and
+    SIGHUP detach, leaving the program running.
     """
 
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
@@ -46,21 +46,19 @@ class AttachedProgram:
         self._finished_task: Task | None = None
 
     async def run(self, submission: Submission, downloader: Downloader) -> int:
-        """Run the program, print its output, and fetch its files. Return the exit status for this command.
+        """Run the program, stream its output, download its files and return raftctl's exit status.
 
         Raises:
-            CliError: the output cannot be printed completely, or a file cannot be written.
+            CliError: the output is incomplete, or a file cannot be written.
         """
         status = await self._run(submission)
-        if (
-            self._finished_task is not None
-        ):  # signals have their usual effect again, so Ctrl-C ends a long download
+        if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
             await downloader.fetch(self._finished_task)
             downloader.finish()
         return status
 
     async def _run(self, submission: Submission) -> int:
-        is_terminal = sys.stdout.isatty()  # ask now: a terminal that was closed is none
+        is_terminal = sys.stdout.isatty()  # check now: isatty() is false after a hangup
         timeout_s = self._options.explicit_timeout_s
         with capture_signals() as signals:
             task_id = await self._submit(prepare_for_wait(self._client, submission, follow=True), signals)
@@ -81,7 +79,7 @@ class AttachedProgram:
                 raise post_submit_error(error, task_id) from error
 
     async def _submit(self, submission: Submission, signals: asyncio.Queue[int]) -> str:
-        """Submit the task and return its id. After a signal, wait a little, so that `_handle_signals` can cancel the task."""
+        """Submit the task and return its id. On a signal, wait briefly so that `_handle_signals` can cancel it."""
         submit_task = asyncio.create_task(send(self._options, self._client, submission, show_ids=False))
         signal_task = asyncio.create_task(signals.get())
         try:
@@ -101,7 +99,7 @@ class AttachedProgram:
         return accepted.task_id
 
     async def _follow(self, task_id: str, signals: asyncio.Queue[int]) -> int:
-        """Print the output until the program has ended, and handle signals. Return the exit status."""
+        """Stream output and handle signals until the program exits. Return the exit status."""
         options, client = self._options, self._client
         with open_transcript(options, task_id) as transcript:
             async with (
@@ -118,8 +116,8 @@ class AttachedProgram:
         return status
 
     async def _handle_signals(self, watch: TaskWatch, signals: asyncio.Queue[int]) -> None:
-        """Handle signals until this is cancelled. Raise ``typer.Exit`` if the command must end at once."""
-        # The requests run in tasks of their own: if the cluster does not answer, the next Ctrl-C must work.
+        """Handle signals until cancelled. Raises ``typer.Exit`` to exit immediately."""
+        # Send RPCs in the background so that the next Ctrl-C works even if the cluster is unresponsive.
         async with task_group() as requests:
             while True:
                 signum = await signals.get()
@@ -129,9 +127,9 @@ class AttachedProgram:
                 requests.create_task(self._stop_task(watch, interrupt=self._interrupt_count == 1))
 
     async def _stop_task(self, watch: TaskWatch, *, interrupt: bool) -> None:
-        """Interrupt the program, or cancel its task. If this fails, print the reason.
+        """Interrupt the program or cancel its task. Errors are printed, not raised.
 
-        Cancel the task also if its program does not run, and if it would run again after the interrupt, as with
+        An interrupt escalates to cancellation if the program is not running or would be requeued, as with
         ``--retries``.
         """
         task_id = watch.task.task_id
@@ -157,7 +155,7 @@ class AttachedProgram:
             output.notify(self._options, f"{task_id} cannot be ended: {error.message}")
 
     def _detach(self, task_id: str, signum: int) -> int:
-        """Say how to see what the program does, because this command ends before it. Return the exit status."""
+        """Tell the user how to check on the program after raftctl exits, and return the exit status."""
         if signum == signal.SIGINT:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
         else:
@@ -167,12 +165,10 @@ class AttachedProgram:
 
 
 def exit_status(task: Task, *, was_interrupted: bool) -> tuple[int, bool]:
-    """Return the exit status for a task that has ended, and whether to print how it ended.
+    """Return a finished task's exit status, and whether to print its outcome.
 
-    A failure of the program itself needs no message: the program has written what it has to say.
-
-    Args:
-        was_interrupted: whether the user has pressed Ctrl-C.
+    An ordinary failure needs no message, since the program has reported its own error. `was_interrupted` is whether the
+    user pressed Ctrl-C.
     """
     if task.state is TaskState.SUCCEEDED:
         return 0, False

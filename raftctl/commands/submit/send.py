@@ -1,4 +1,4 @@
-"""Sends submissions to the cluster, prints the ids that they got, and waits for the tasks."""
+"""Sending submissions, printing their ids and optionally waiting for the tasks."""
 
 import asyncio
 
@@ -26,16 +26,16 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
 Workload = Submission | Graph | list[Submission]
-"""What one command submits. A list comes from ``--file``, and the cluster can accept a part of it."""
+"""Everything that one command submits. A list comes from ``--file`` and may be partially accepted."""
 
 RESUME_ID_PREFIX = "resume-"
-"""The beginning of the request ids that ``--resume`` derives. The user repeats such a command without an id."""
+"""Marks request ids derived by ``--resume``. Such commands are rerun without ``--request-id``."""
 
 
 async def submit_detached(
     options: GlobalOptions, client: AsyncClient, workload: Workload, request_id: str = ""
 ) -> list[str]:
-    """Submit work, and print its ids and why it cannot start. Return the ids. Arguments and errors: see `send`."""
+    """Submit a workload with `send`, warn about tasks that cannot start, and return the ids."""
     accepted = await send(options, client, workload, request_id)
     submitted = _pair_with_task_ids(workload, accepted)
     warn_accepted(options, accepted)
@@ -54,21 +54,19 @@ async def submit_and_wait(
     cancel: bool = False,
     downloader: Downloader | None = None,
 ) -> None:
-    """Submit work, and wait until it has ended. Raise ``typer.Exit`` if a task fails.
+    """Submit a workload and wait for it to finish. Raises ``typer.Exit`` if a task fails.
 
-    Args:
-        request_id: see `send`.
-        follow, cancel, downloads: see `wait_for`.
+    See `send` for `request_id`, and `wait_for` for the keyword arguments.
     """
     if isinstance(workload, list):
         _reject_schedules(*workload)
     elif isinstance(workload, Submission):
         workload = prepare_for_wait(client, workload, follow=follow)
-    # With `follow`, stdout is for the output of the tasks. For programs, it is one document, which is printed last.
+    # With `follow`, stdout carries task output. Machine-readable output is a single document, printed last.
     accepted = await send(options, client, workload, request_id, show_ids=not (follow or options.for_scripts))
     if follow:
         output.notify(options, format_submitted(accepted[0]))
-    else:  # a command that follows the job fetches each result before it is evicted
+    else:  # following a job fetches each result before it is evicted
         warn_accepted(options, accepted)
     ids, finished = _accepted_ids(accepted), []
     try:
@@ -76,10 +74,8 @@ async def submit_and_wait(
         finished = await wait_for(
             options, client, ids, follow=follow, cancel=cancel, submitted=submitted, downloader=downloader
         )
-    finally:
-        if options.for_scripts and not isinstance(
-            workload, list
-        ):  # also if the wait has failed: the caller needs the id
+    finally:  # the caller needs the id even if waiting failed
+        if options.for_scripts and not isinstance(workload, list):
             document = views.data.dump_accepted(accepted[0])
             for item in finished:
                 document |= views.data.dump_job(item) if isinstance(item, Job) else views.data.dump_task(item)
@@ -92,9 +88,9 @@ async def submit_and_wait(
 
 
 def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: bool) -> Submission:
-    """Return the submission for a command that waits for it, and with `follow` prints its output.
+    """Adjust a submission that this command will wait for and, with `follow`, stream output from.
 
-    If this command is part of a task, the new task gets a higher priority, so that few tasks wait at a time.
+    Nested submissions get a higher priority, which keeps the number of blocked parent tasks low.
     """
     _reject_schedules(submission)
     priority = submission.priority + client._calls.notice.priority
@@ -117,14 +113,14 @@ async def send(
     *,
     show_ids: bool = True,
 ) -> list[Accepted]:
-    """Submit work, print its ids, and return the answer to each submission.
+    """Submit a workload, print its ids and return one response per submission.
 
     Args:
-        request_id: for a list, the ``--request-id`` with which the user can repeat the command.
-        show_ids: if False, print them only if a part of a list was accepted, so that it is not submitted again.
+        request_id: for a list, the ``--request-id`` that makes rerunning the command safe.
+        show_ids: if False, print ids only for a partially accepted list, so that the user does not resubmit them.
 
     Raises:
-        RaftdError: something was refused, or an answer was lost. Then the error says how to repeat the command.
+        RaftdError: a submission was rejected, or a response was lost, in which case the hint explains how to retry.
     """
     submissions = workload if isinstance(workload, list) else [workload]
     request_id = request_id or submissions[0].request_id
@@ -160,7 +156,7 @@ async def send(
         raise CliError(
             message, f"{error.try_}, then {hint}" if error.try_ else hint, error.exit_code
         ) from error
-    finally:  # before anything else is awaited: otherwise Ctrl-C could end the command without the ids
+    finally:  # print before the next await, or Ctrl-C could lose the ids
         accepted = [reply for reply in replies if isinstance(reply, Accepted)]
         if isinstance(workload, list) and (show_ids or len(accepted) < len(workload)):
             print_ids(options, accepted, as_list=True)
@@ -186,14 +182,14 @@ def _rejection_error(options: GlobalOptions, workload: Workload, rejections: lis
 
 
 def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool) -> None:
-    """Print the ids that submissions have got. With `as_list`, JSON has a list also for one submission."""
+    """Print the assigned ids. With `as_list`, JSON output is a list even for a single submission."""
     ids, values = (
         _accepted_ids(accepted),
         [views.data.dump_accepted(reply) for reply in accepted] if options.for_scripts else [None],
     )
     if len(accepted) == 1:
-        # The client repeats a request if its answer was lost, for example during an election. Then the cluster knows
-        # the id, but for the user this is a new task.
+        # The client resends a request whose response was lost, e.g. during an election. The cluster then reports a
+        # duplicate, although the task is new to the user.
         is_duplicate = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
         text = format_submitted(accepted[0]) + (
             " (already known; nothing new was submitted)" if is_duplicate else ""
@@ -209,7 +205,7 @@ def _accepted_ids(accepted: list[Accepted]) -> list[str]:
 
 
 def _pair_with_task_ids(workload: Workload, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
-    """Return each submission with the id of its task. Of an array, the first task stands for all."""
+    """Pair each submission with its task id. An array is represented by its first task."""
     if isinstance(workload, Graph):
         return list(zip([task.submission for task in workload.tasks], accepted[0].task_ids, strict=True))
     first_ids = [reply.task_id or reply.task_ids[0] for reply in accepted]

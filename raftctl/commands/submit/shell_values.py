@@ -1,7 +1,7 @@
-"""Passes the values of an array to a command line that runs in a shell.
+"""Safe substitution of array values into shell command lines.
 
-In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not read the name of a file as code. It would
-split ``a b.txt`` into two words, and run the command in ``$(id).txt``. So the shell gets such values in variables.
+In ``raftctl run --each-line files.txt 'sort {} | uniq'``, the shell must not interpret file names: it would split ``a
+b.txt`` and execute the command in ``$(id).txt``. Such values are passed in environment variables instead.
 """
 
 import re
@@ -13,9 +13,9 @@ from raftctl.client.placeholders import MODIFIERS, fill, find_placeholders, plac
 from raftctl.errors import UsageError
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
-"""How a command line refers to a variable. The key is the quote that is open at the placeholder."""
+"""Variable reference syntax, keyed by the quote that is open at the placeholder."""
 _LITERAL_FORMATS = {"": "%s", '"': '"%s"', "'": "'%s'"}
-"""The same for a value that has its own quotes."""
+"""Likewise for a value that is already quoted."""
 
 _EVALUATING_SYNTAX = re.compile(r"""(?x)
       \$?\(\( | \$\[ | \[\[(?=\s)                   # arithmetic, and conditions
@@ -33,26 +33,25 @@ _EVALUATING_SYNTAX = re.compile(r"""(?x)
         # With -v, with a format that contains a value, or with a format for a number.
         | printf? (?=\s+(?:--\s+)? (?: -[vf] | (?:\$?'[^']*|"[^"]*|[^\s'"]*) (?:\$(?!')|%[-+ \#\d.]*[*ldiouxXeEfgGn]) ))
     )""")
-"""Finds the syntax with which bash or zsh run a command in the value of a variable, as in ``a[$(id)]``.
+"""Matches constructs in which bash or zsh evaluate a variable's value, and would execute ``a[$(id)]``.
 
-Each placeholder must be replaced by ``$?`` first. Quotes do not count, because of ``sh -c 'echo $(($1))' sh {}``.
+Replace each placeholder with ``$?`` before matching. Quoting is ignored because of ``sh -c 'echo $(($1))' sh {}``.
 """
 
 _UNSAFE_VALUE = re.compile(r"[$`\\]|(?<![^<>=])\(")
-"""Finds the start of a command in a value. Half of it is enough, because the next value can contain the rest.
+"""Matches the start of a command substitution, even a partial one that an adjacent value could complete.
 
-``echo`` can turn a backslash and a number into ``$``.
+Backslashes count because ``echo`` can turn a numeric escape into ``$``.
 """
 
 
 def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
-    """Return the program and the arguments that run a command line in a shell, for each task of an array.
+    """Return the argv template that runs a command line in a shell.
 
-    Values without special characters stay in the command line, so that lists show a shorter command.
+    Values without special characters are substituted inline, which keeps commands short in task listings.
 
     Raises:
-        UsageError: the shell could run a value as code. Or a value has special characters, and the command line uses
-            a syntax with other rules for quotes.
+        UsageError: the shell could execute a value, or a value needs quoting inside unsupported syntax.
     """
     if array is None:
         return _build_argv(line, {})
@@ -73,7 +72,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
         if _needs_variable(line, placeholder, expansions[placeholder])
     }
     argv = _build_argv(line, variables)
-    # The node replaces each placeholder that is left. The name of a column can be chosen to match a reference.
+    # The node expands all remaining placeholders, and a crafted column name could match a variable reference.
     if collisions := find_placeholders(argv[-1:], array.names).keys() - (
         expansions.keys() - variables.keys()
     ):
@@ -84,7 +83,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
 
 
 def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
-    """Return the values of each placeholder of a command line. One number stands for all indexes."""
+    """Return the values for each placeholder in the line. Array indexes are represented by a single 0."""
     values = {key.name: key.values for key in array.parameters}
     used = find_placeholders([line], array.names)
     return {
@@ -93,33 +92,33 @@ def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
 
 
 def _needs_variable(line: str, placeholder: str, values: Sequence[str]) -> bool:
-    """Return whether the shell would not read one of these values as plain text, if it stood in the command line."""
+    """Return whether any of the values is unsafe to substitute inline."""
     escaped = re.escape(placeholder)
-    # In `$dir{}`, the value would be a part of the name. In `echo {}>file`, a number would be a file descriptor.
+    # In `$dir{}`, the value would extend the variable name. In `echo {}>file`, a number would be a file descriptor.
     if re.search(rf"\$\w+{escaped}|\s{escaped}[<>]", line):
         return True
-    # At the start of a line, a value could end a here-document. The shell would run the lines after it.
+    # At the start of a line, a value could terminate a here-document, and the following lines would be executed.
     delimiters = " ".join(re.findall(r"<<-?\s*(\S+)", line)) if re.search(rf"\n\t*\w*{escaped}", line) else ""
-    # zsh replaces =ls by the path of this program.
+    # zsh expands =ls to the program's path.
     return any(shlex.quote(value) != value or value[0] == "=" or value in delimiters for value in values)
 
 
 def build_comparable_argv(line: str, array: ArrayRange | None, prior_argv: Sequence[str]) -> tuple[str, ...]:
-    """Return what `build_shell_argv` would return with the same variables as in the arguments of an earlier task.
+    """Like `build_shell_argv`, but use the same variables as a prior task, so that the two can be compared.
 
-    One new value with a blank changes the arguments of all tasks of an array, but not what they do.
+    Adding one value with a space changes the argv of every task in the array, but not its behaviour.
     """
     assigned = {arg.partition("=")[0] for arg in prior_argv}
     try:
         return _build_argv(
             line, {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
         )
-    except UsageError:  # so the earlier task has another command line
+    except UsageError:  # the prior task must have had a different command line
         return _build_argv(line, {})
 
 
 def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
-    """Return the variable for each placeholder of a command line."""
+    """Map each placeholder in the line to an environment variable name."""
     used = find_placeholders([line], array.names if array is not None else ())
     return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(used, 1)}
 
@@ -132,7 +131,7 @@ def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> str:
-    """Return a command line for people, with the values of one task in quotes where they need any."""
+    """Format one task's command line for display, quoting values where necessary."""
     used = find_placeholders([line], tuple(value.name for value in values))
     texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
     if index is None or all(shlex.quote(text) == text for text in texts.values()):
@@ -143,31 +142,31 @@ def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> 
 def _substitute(
     line: str, variables: Mapping[str, str], formats: Mapping[str, str] = _REFERENCE_FORMATS
 ) -> str:
-    """Replace each placeholder by a reference to its variable, quoted as its position requires."""
+    """Replace each placeholder with a variable reference, quoted to suit its context."""
     placeholders = placeholder_regex(tuple(variables))
     tokenizer = re.compile(
         rf"(?s)[\\$]?(?:{placeholders.pattern})|\\.|\$\(|<<<?|(?<![^\s;&|(])case(?=\s)"
-        r"""|\$\{[^{}'"`$\\]*"""  # in ${x%% #*} and ${x%)}, no comment begins and no parenthesis ends
-        rf"|\$'(?=[^']*(?:\\'|{placeholders.pattern}))|."  # other $'...' need no rules of their own
+        r"""|\$\{[^{}'"`$\\]*"""  # the # in ${x%% #*} and the ) in ${x%)} are literal
+        rf"|\$'(?=[^']*(?:\\'|{placeholders.pattern}))|."  # other $'...' strings need no special case
     )
-    quotes = [""]  # the open quote of the command line, and that of each open parenthesis in it
+    quotes = [""]  # stack of open quotes: one for the top level, plus one per open parenthesis
     result, pos, at_word_start = "", 0, True
     while match := tokenizer.match(line, pos):
         text, quote = match[0], quotes[-1]
         if text in variables:
             result, pos, at_word_start = result + formats[quote] % variables[text], match.end(), False
             continue
-        if text == "#" and at_word_start and not quote:  # a line break in a value would end the comment
+        if text == "#" and at_word_start and not quote:  # a newline in a value would end the comment
             comment = line[pos:].partition("\n")[0]
             result += placeholders.sub(lambda inner: formats[""] % variables[inner[0]], comment)
             pos += len(comment)
             continue
-        if quote == "'":  # only a further single quote has a meaning here
+        if quote == "'":  # only the closing quote is special here
             text = text[0]
             quotes[-1] = "" if text == "'" else quote
         elif text == "`" or text[1:] in variables or (text in ("<<", "$'") and not quote):
             raise _unsupported_syntax_error(text, variables)
-        elif text == "case" and not quote and '"' in quotes:  # its patterns end with a single parenthesis
+        elif text == "case" and not quote and '"' in quotes:  # case patterns have unbalanced parentheses
             raise _unsupported_syntax_error('"$(case', variables)
         elif text in ("'", '"'):
             quotes[-1] = {"": text, text: ""}.get(quote, quote)
@@ -178,7 +177,7 @@ def _substitute(
         result, pos = result + text, pos + len(text)
         if text != "\\\n":
             at_word_start = text in (*" \t\n;&|(", "$(")
-    if quotes[-1]:  # for example, the quote is in a comment that follows a parenthesis without a blank
+    if quotes[-1]:  # e.g. a quote in a comment that directly follows a parenthesis
         raise _unsupported_syntax_error(f"an unmatched {quotes[-1]}", variables)
     return result
 

@@ -1,4 +1,4 @@
-"""Turns the options of ``run`` and ``submit`` into a submission."""
+"""Conversion of ``run`` and ``submit`` options into a submission."""
 
 from collections.abc import Sequence
 
@@ -22,22 +22,21 @@ from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
 
 _MAX_COUNT = (1 << 32) - 1
-_MAX_TASKS = (
-    10_000_000  # --dry-run, --resume and --in need memory for each task, before the cluster can refuse
-)
+# --dry-run, --resume and --in use memory per task before the cluster can reject the array.
+_MAX_TASKS = 10_000_000
 
 
 async def build_submission(
     options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, kind: str, args: Sequence[str]
 ) -> Submission:
-    """Make the submission of a task or an array, and store its input files in the cluster.
+    """Build the submission for a task or job array, and upload its input files.
 
     Raises:
-        UsageError: an option has a wrong value.
+        UsageError: an option is invalid.
     """
     check_common_mistakes(options, kind, args)
     _check_ranges(task_options)
-    if task_options.cron == "":  # usually a shell variable that is not set; the task must not run at once
+    if task_options.cron == "":  # usually an unset shell variable; do not run the task immediately
         raise UsageError("--cron is empty", "--cron '30 2 * * *'")
     resolver = DependencyResolver(options, client)
     submission = Submission(
@@ -80,7 +79,7 @@ async def build_submission(
 
 
 def _check_ranges(task_options: TaskOptions) -> None:
-    """Check that the numbers fit into a request. With typer's own check, the help would show limits like 4294967295."""
+    """Check that integers fit their wire types. Typer's range check would clutter the help with 4294967295."""
     for option, value, low, high in (
         ("--cpus (--slots)", task_options.slots, 1, _MAX_COUNT),
         ("--retries", task_options.retries, 0, _MAX_COUNT),

@@ -1,7 +1,7 @@
-"""Reads submissions from JSON files, for ``submit --file``.
+"""The JSON format of ``submit --file``.
 
-A file contains one submission as a JSON object, several as a list or one per line, or a graph: an object with
-``tasks``. A task of a graph has an ``id``, which other tasks name in their ``after`` and ``inputs``.
+A file holds a single submission object, a list of them, one per line, or a task graph: an object with a ``tasks`` key.
+Graph tasks refer to each other by ``id`` in ``after`` and ``inputs``.
 """
 
 import json
@@ -35,13 +35,13 @@ _MAX_FILE_BYTES = 256 * 1024 * 1024
 _NON_WHITESPACE = re.compile(r"\S")
 
 _Scalar = str | int | float | bool
-"""A value that becomes text."""
+"""A JSON value that is converted to a string."""
 _RequestId = Annotated[str, Meta(min_length=1)]
-"""An empty id would not prevent duplicates. It usually comes from a variable that is not set."""
+"""An empty id, usually from an unset variable, would disable deduplication."""
 
 
 class _RawTask(Struct):
-    """The keys of a submission that are written like options. All other keys are fields of `Submission`."""
+    """The keys that use command-line syntax. All others map directly to `Submission` fields."""
 
     id: _Scalar | None = None
     args: tuple[_Scalar, ...] = ()
@@ -79,11 +79,11 @@ _PASSTHROUGH_KEYS -= {"payload", "complete_output", *_RawTask.__struct_fields__}
 async def load_submissions(
     path: str, resolver: DependencyResolver, timeout_s: float | None
 ) -> list[Submission] | Graph:
-    """Read a file of submissions; ``-`` is stdin.
+    """Load submissions from a file, or from stdin for ``-``.
 
     Raises:
-        UsageError: it is not JSON, or contains an unknown key or a wrong value.
-        CliError: it names a task or job that does not exist.
+        UsageError: the file is not valid JSON, or has an unknown key or an invalid value.
+        CliError: it refers to an unknown task or job.
     """
     name = "standard input" if path == "-" else path
     documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
@@ -101,7 +101,7 @@ async def load_submissions(
 
 
 def _parse_documents(data: bytes, name: str) -> list[Any]:
-    """Return the JSON values that follow each other in a file."""
+    """Parse concatenated JSON documents."""
     documents, decoder, end = [], json.JSONDecoder(), 0
     try:
         text = data.decode()
@@ -124,7 +124,7 @@ def _parse_documents(data: bytes, name: str) -> list[Any]:
 
 @contextmanager
 def _error_context(location: str) -> Iterator[None]:
-    """Let the errors of this block begin with their place in the file."""
+    """Prefix errors raised in the block with their location in the file."""
     try:
         yield
     except msgspec.ValidationError as error:
@@ -132,14 +132,14 @@ def _error_context(location: str) -> Iterator[None]:
         location += f", key {key.rstrip('`')}" if key else ""
         problem = problem[0].lower() + problem[1:].replace("`", "")
         raise UsageError(f"{location}: {problem}", f"correct it; a task looks like {_EXAMPLE}") from None
-    except UnicodeEncodeError as error:  # JSON can contain half of a character, such as \ud800
+    except UnicodeEncodeError as error:  # JSON allows lone surrogates such as \ud800
         raise UsageError(f"{location}: {error.object!a:.80} is not valid text") from None
     except (CliError, InvalidRequest, NotFound) as error:
         raise CliError(f"{location}: {error.message}", error.try_, error.exit_code) from None
 
 
 def _check_keys(document: Mapping[str, Any], valid_keys: Collection[str]) -> None:
-    """Raise UsageError for an unknown key. msgspec could find it, too, but would not name the right one."""
+    """Reject unknown keys. Unlike msgspec's own check, this suggests the closest valid one."""
     if unknown := sorted(document.keys() - valid_keys):
         matches = get_close_matches(unknown[0], valid_keys, n=1)
         hint = f'"{matches[0]}" instead' if matches else f"one of: {', '.join(sorted(valid_keys))}"
@@ -164,10 +164,9 @@ async def _parse_graph(document: Mapping[str, Any], name: str, resolver: Depende
 
 
 async def _parse_task(document: Any, positions: Mapping[str, int], resolver: DependencyResolver) -> GraphTask:
-    """Read one submission.
+    """Parse one submission.
 
-    Args:
-        positions: the ids of the tasks of its graph. They take precedence over the names of earlier work.
+    `positions` maps the enclosing graph's task ids to their positions. These ids shadow existing task and job names.
     """
     raw = msgspec.convert(document, _RawTask)
     _check_keys(document, _PASSTHROUGH_KEYS.union(_RawTask.__struct_fields__))
@@ -177,7 +176,7 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
         ref, condition = split_condition(text)
         if ref in positions:
             edges.append(GraphEdge(positions[ref], condition))
-        elif ref.isdecimal():  # probably a wrong id of this file, and not the task with this number
+        elif ref.isdecimal():  # more likely a mistyped graph id than a cluster task id
             raise UsageError(
                 f"no task of the graph has the id {ref}",
                 f'"t{ref}" for an earlier task',
@@ -214,13 +213,13 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
 
 
 def _to_os_string(value: _Scalar) -> str:
-    """Return an argument or a variable as text. Raises UnicodeEncodeError if no program could get it."""
+    """Convert a value to a string. Raises UnicodeEncodeError if it cannot be passed to a program."""
     os.fsencode(text := str(value))
     return text
 
 
 def _build_array(raw: _RawTask) -> ArrayRange | None:
-    """Read ``array``, a text or a list of indexes, or ``each``: a list of values, or an object with a list per name."""
+    """Build an array from ``array`` (a string or index list) or ``each`` (a value list, or one per name)."""
     if raw.each is not None and raw.array is not None:
         raise UsageError('"array" cannot be combined with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
     if raw.each is not None:

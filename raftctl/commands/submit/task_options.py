@@ -1,4 +1,4 @@
-"""The options of ``run`` and ``submit`` that describe a task. `build_submission` turns them into a submission."""
+"""The task options shared by ``run`` and ``submit``. `build_submission` consumes them."""
 
 import inspect
 import os
@@ -29,14 +29,14 @@ _HELP_GROUPS = {
 }
 
 _SINGLE_USE_OPTIONS = frozenset(("--array", "--each-line", "--each-row", "--file", "--stdin", "--cron"))
-"""Options whose earlier value would be lost work. For other options the last value wins, so wrappers can override."""
+"""Repeating one of these would silently drop work. For all others the last value wins, so wrappers can override."""
 
 
 class TaskCommand(typer.core.TyperCommand):
-    """A command that has the options of a task. Its help lists them in groups."""
+    """A command that takes `TaskOptions` and groups them in its help."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Reject a repeated source of work, of which the parser would silently keep the last value."""
+        """Reject repeated `_SINGLE_USE_OPTIONS`, then parse as usual."""
         _, _, params = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter[Any](params).items():
             if count > 1 and _SINGLE_USE_OPTIONS.intersection(option.opts) and not ctx.resilient_parsing:
@@ -47,7 +47,7 @@ class TaskCommand(typer.core.TyperCommand):
         return super().parse_args(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the groups of `_HELP_GROUPS`, and then all other options."""
+        """Write the `_HELP_GROUPS` sections, followed by the remaining options."""
         rows = {param.opts[0]: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
         width = max(len(usage) for usage, _ in rows.values())
         groups = {
@@ -64,12 +64,12 @@ def _option(name: str, metavar: str, help: str) -> Any:
 
 
 def path_option(name: str, metavar: str, text: str) -> Any:
-    """Declare an option for a path. With braces it is in quotes, so the shell does not replace its ``~``."""
+    """Declare a path option that expands ``~``. The shell does not, since paths with placeholders are quoted."""
     return typer.Option(name, metavar=metavar, help=text, show_default=False, parser=os.path.expanduser)
 
 
 class TaskOptions(Record, kw_only=True):
-    """The values of the options. Each annotation declares an option."""
+    """Parsed task options. Each ``Annotated`` field declares a command-line option."""
 
     name: Annotated[str, _option("--name", "NAME", "A name for lists, and for commands such as logs.")] = ""
     slots: Annotated[
@@ -231,21 +231,21 @@ class TaskOptions(Record, kw_only=True):
         str, _option("--request-id", "ID", "Submit nothing new if this ID was used before.")
     ] = ""
 
-    # Only `run` sets these: where it writes the files of --out, and False if it only checks the input files.
+    # Not options: `run` sets the download directory for --out, and disables uploads if it only validates inputs.
     into: str = ""
     upload_files: bool = True
 
     @property
     def value_files(self) -> tuple[str | None, ...]:
-        """The files with values for the tasks; ``-`` is standard input."""
+        """The files that supply array values; ``-`` is stdin."""
         return self.each_row, self.each_line
 
 
 def with_task_options(command: _Command) -> _Command:
-    """Give a command the options of `TaskOptions`, in the place of its last parameter, ``options``.
+    """Expand a command's last parameter, ``task_options``, into one option per `TaskOptions` field.
 
-    typer reads the options of a command from its signature. So the signature gets one parameter for each field, and the
-    command gets all their values as one object.
+    Typer derives options from the signature, so the wrapper advertises the fields as parameters and packs their values
+    back into one object.
     """
     *base_params, _ = inspect.signature(command).parameters.values()
     params = [

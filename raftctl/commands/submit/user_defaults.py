@@ -1,4 +1,4 @@
-"""Adds the user's defaults for ``--cwd`` and ``--inherit-env`` to submissions."""
+"""Per-user defaults for ``--cwd`` and ``--inherit-env``."""
 
 import os
 from contextlib import suppress
@@ -14,7 +14,7 @@ from raftd.errors import InvalidRequest
 
 
 class UserDefaults:
-    """What ``config.toml`` says about the cluster of a command."""
+    """The task defaults that ``config.toml`` defines for the target cluster."""
 
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._client = client
@@ -25,7 +25,7 @@ class UserDefaults:
             self._defaults = task_defaults(endpoints.cluster, endpoints.join_file)
 
     def apply(self, submission: Submission) -> Submission:
-        """Add each default that this task accepts. For example, one with input files accepts no directory."""
+        """Apply each default that is valid for the task. For example, input files rule out a working directory."""
         if self._defaults.cwd and not submission.cwd:
             submission = self._replace_if_valid(submission, cwd=os.path.expanduser(self._defaults.cwd))
         for pattern in self._defaults.inherit_env:

@@ -1,4 +1,4 @@
-"""Commands that change several tasks and jobs at once, such as ``task cancel``."""
+"""Helpers for commands that modify many tasks and jobs, such as ``task cancel``."""
 
 from collections.abc import Callable, Sequence
 
@@ -11,18 +11,17 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
 from raftd.errors import Refused
 
-_CANCEL_BATCH_SIZE = 1_000  # how many tasks or jobs one request cancels
+_CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
 
 
 async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
-    """Cancel all tasks and jobs of this user that have not ended, or those of all owners."""
+    """Cancel the caller's unfinished tasks and jobs, or everyone's with `all_owners`."""
     caller = await client.whoami()
     if all_owners and caller.role != "operator":
         raise Refused(
             f"--all-owners needs the role operator, but you have the role {caller.role}", "raftctl cancel all"
         )
     owner = "" if all_owners else caller.owner
-    # For each job and task: whether it runs, and a number that is lower for newer ones.
     sort_keys = {
         job.job_id: (job.running > 0, -job.first_task_id)
         async for job in client.jobs(unfinished=True, owner=owner)
@@ -30,8 +29,8 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):
         if task.job_id not in sort_keys:
             sort_keys[task.task_id] = task.state is TaskState.RUNNING, -parse_id(task.task_id)
-    # The leader starts no task during a request, but it can between two. So cancel running work last, because that
-    # frees slots. And cancel newer work first, because it may start when older work ends.
+    # The leader can start tasks between batches. Cancel running work last, because that frees slots, and newer work
+    # first, because it may start when older work finishes.
     ids = sorted(sort_keys, key=sort_keys.__getitem__)
     replies: list[Affected] = []
     for start in range(0, len(ids), _CANCEL_BATCH_SIZE):
@@ -48,12 +47,12 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
 
 
 def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
-    """Print what a cancellation did to each task and job, then raise the first error."""
+    """Print each cancellation's outcome, then raise the first error."""
     show_affected(options, replies, "cancelled_count", _format_cancelled)
 
 
 def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str) -> None:
-    """Print what was "paused" or "resumed", then raise the first error."""
+    """Print each outcome of `action` ("paused" or "resumed"), then raise the first error."""
 
     def format_line(reply: Affected) -> str:
         if not reply.count:
@@ -75,13 +74,13 @@ def show_affected(
     count_key: str,
     format_line: Callable[[Affected], str],
 ) -> None:
-    """Print what a command did to each task and job, then raise the first error.
+    """Print the outcome for each task and job, then raise the first error.
 
     Args:
-        count: how ``-o json`` names the number of affected tasks, for example ``changed_count``.
-        line: returns the text for one task or job.
+        count_key: the JSON key for the number of affected tasks, such as ``changed_count``.
+        format_line: formats one reply for text output.
     """
-    replies = list({reply.id: reply for reply in replies}.values())  # several words can mean the same
+    replies = list({reply.id: reply for reply in replies}.values())  # selectors may overlap
     output.emit(
         options,
         output.unwrap_single([views.data.dump_affected(reply, count_key) for reply in replies]),

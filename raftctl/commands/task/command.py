@@ -96,7 +96,7 @@ async def list_(
 
 
 def _parse_states(values: list[str] | None) -> list[TaskState]:
-    """Return the states that the values of ``--state`` name. Each value can be a list with commas."""
+    """Parse ``--state`` values, each of which may be a comma-separated list."""
     valid_states = [state for state in TaskState if state is not TaskState.UNKNOWN]
     names = [name for text in values or () for name in text.split(",")]
     for name in names:
@@ -257,7 +257,7 @@ async def retry(
             if note := accepted[ident].note:
                 output.notify(options, f"note: {note}")
     finally:
-        if accepted:  # also after an error or Ctrl-C, so that the user does not submit these tasks twice
+        if accepted:  # even after an error or Ctrl-C, so that the user does not resubmit these tasks
             output.emit(
                 options,
                 output.unwrap_single(
@@ -333,11 +333,11 @@ async def purge(
 
 
 async def _find_standalone_retries(client: AsyncClient, job_id: str) -> list[str]:
-    """Return all retries of the tasks of a job that are not part of another job."""
+    """Return the retries of a job's tasks, transitively, except those that belong to another job."""
     try:
         job = await client.job(job_id)
     except JobNotFound:
-        return []  # the purge reports it, and goes on with the other ids
+        return []  # the purge reports this and continues with the other ids
     replaced = set(job.task_ids).difference(await client.current_task_ids(job_id))
     if (replaced or job.reused_count) and (count := job.total - job.ended):
         raise Rejected(f"{count} tasks of job {job_id} have not ended", f"raftctl wait {job_id}")

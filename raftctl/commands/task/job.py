@@ -1,4 +1,4 @@
-"""``raftctl job``: list, wait for and cancel arrays and graphs of tasks."""
+"""``raftctl job``: list, inspect, wait for and cancel job arrays and task graphs."""
 
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -69,7 +69,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
 async def _emit_details(
     options: GlobalOptions, client: AsyncClient, ids: list[str], items: Sequence[Task | Job]
 ) -> None:
-    """Print the details of jobs, and of tasks that are not part of a job."""
+    """Print details for jobs and standalone tasks."""
     documents = []
     details: list[Any] = []
     for item in items:

@@ -1,4 +1,4 @@
-"""Selects tasks and prints a line for each, for ``raftctl task list``."""
+"""Filtering and output for ``raftctl task list``."""
 
 import csv
 import io
@@ -26,7 +26,7 @@ Mine = Annotated[bool, typer.Option("--mine", help="Only your own.")]
 
 
 async def resolve_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
-    """Return the owner that ``--owner`` or ``--mine`` selects; empty for all."""
+    """Return the owner filter for ``--owner`` or ``--mine``. An empty string matches everyone."""
     if owner and mine:
         raise UsageError("--mine and --owner cannot be combined", "one of the two")
     return (await client.whoami()).owner if mine else owner
@@ -34,12 +34,12 @@ async def resolve_owner(client: AsyncClient, owner: str, *, mine: bool) -> str:
 
 @dataclass(frozen=True, slots=True)
 class TaskQuery:
-    """The tasks that ``task list`` asks for. A field that is empty selects all.
+    """The filters of ``task list``. An empty field matches everything.
 
     Attributes:
-        ids: tasks, and jobs that stand for their tasks.
-        name, search, max_age_ms: as `name_pattern`, `search` and `max_age_ms` of `AsyncClient.tasks`.
-        stale: whether any node may answer.
+        ids: task and job ids. A job selects its tasks.
+        name, search, max_age_ms: passed to `AsyncClient.tasks`, `name` as `name_pattern`.
+        stale: whether to allow stale reads from any node.
     """
 
     ids: Sequence[str]
@@ -51,8 +51,8 @@ class TaskQuery:
     max_age_ms: int | None = None
 
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
-        """Yield the tasks, the latest at the end. With `limit`, yield only that many of the newest."""
-        if limit is None and len(self.ids) <= 1:  # there can be more of them than fit into the memory
+        """Yield the matching tasks, oldest first. `limit` restricts them to the newest ones."""
+        if limit is None and len(self.ids) <= 1:  # stream, since the result may not fit in memory
             async for task in self._fetch(client, self.ids[0] if self.ids else "", None):
                 yield task
             return
@@ -65,10 +65,10 @@ class TaskQuery:
             yield tasks_by_id[task_id]
 
     async def _fetch(self, client: AsyncClient, ident: str, limit: int | None) -> AsyncIterator[Task]:
-        """Yield the selected tasks among one task, one job, or all tasks if `ident` is empty."""
+        """Yield the matches for one task or job id, or across all tasks if `ident` is empty."""
         is_task = bool(ident) and not is_job(ident)
         if is_task:
-            await client.task(ident, stale=self.stale)  # a task that does not exist is an error
+            await client.task(ident, stale=self.stale)  # raises if the task does not exist
         async for task in client.tasks(
             states=self.states,
             job_id="" if is_task else ident,
@@ -85,9 +85,9 @@ class TaskQuery:
 
 
 async def print_task_data(options: GlobalOptions, tasks: AsyncIterator[Task]) -> None:
-    """Print each task when it arrives. The whole output is one JSON array, or one id per line.
+    """Stream tasks as a JSON array or as one id per line.
 
-    CSV is printed at the end, because its header needs the names of all values.
+    CSV output is buffered instead, because its header needs every parameter name.
     """
     if options.format is OutputFormat.CSV:
         _print_csv([views.data.dump_csv_row(task) async for task in tasks])
@@ -113,12 +113,12 @@ def _print_csv(rows: Sequence[dict[str, object]]) -> None:
 
 
 def _escape_cell(cell: str) -> str:
-    """Escape what could control a terminal. CSV can contain tabs and line breaks."""
+    """Escape terminal control characters, except tabs and newlines, which CSV allows."""
     return re.sub(r"[^\t\n]+", lambda match: sanitize(match[0]), from_utf8(cell))
 
 
 async def print_task_table(options: GlobalOptions, client: AsyncClient, query: TaskQuery, limit: int) -> None:
-    """Print a line for each of the newest tasks, and say if there are older ones."""
+    """Print a table of the newest tasks, with a note if it is truncated."""
     matches = [task async for task in query.tasks(client, limit + 1)]
     if not matches:
         stale = " (STALE: this node may not know the latest ones)" if query.stale else ""

@@ -1,4 +1,4 @@
-"""Prints and saves the results and the output files of tasks, for ``raftctl result``."""
+"""Printing and saving task results and output files, for ``raftctl result``."""
 
 import pickle
 import sys
@@ -20,21 +20,21 @@ from raftctl.errors import CliError, UsageError, attach_filename
 
 
 async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task]) -> None:
-    """Print the results of ended tasks, or write the result of one to the file of ``-o``.
+    """Print finished tasks' results, or write a single result to the ``-o`` file.
 
     Raises:
-        TaskFailed: a task has not succeeded. The results of the others were printed.
+        TaskFailed: a task did not succeed. The other results are printed first.
     """
     if options.output_file is not None and len(tasks) > 1:
         raise UsageError(
             f"-o {options.output_file} can hold the result of one task, not of {len(tasks)}",
             f"raftctl result {tasks[0].task_id} -o {options.output_file}",
         )
-    # For a single task that has failed, `result` raises an error with its reason.
+    # For a single failed task, let `client.result` raise with the failure reason.
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
     results = {}
     async for task, content in read_each(readable, client.result):
-        with interrupts.interruptible():  # the program that reads stdout may be slow
+        with interrupts.interruptible():  # writing may block on a slow reader
             if options.for_scripts:
                 results[task.task_id] = views.data.dump_result(TaskResult(inline=content, blob=None))
             elif (file := options.output_file) is not None:
@@ -51,7 +51,7 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
 
 
 def _write_result(content: bytes, file: Path) -> None:
-    """Write a result to a file. A tile of a picture becomes a picture if the file is a .png or .exr."""
+    """Write a result to a file. A render tile is converted to an image if the suffix is .png or .exr."""
     if content.startswith(MAGIC) and file.suffix.lower() in SUFFIXES:
         tile = read_tile(content)
         write_image(Image(tile.width, tile.height, tile.pixels), file)
@@ -61,7 +61,7 @@ def _write_result(content: bytes, file: Path) -> None:
 
 def _print_result(task_id: str, content: bytes) -> None:
     if sys.stdout.isatty() and content.startswith(pickle.PROTO):
-        # The result of a Python function. Other programs get the pickled bytes.
+        # Show a Python return value as its repr. Pipes and files receive the raw pickle.
         try:
             output.write_data(sanitize(repr(load_plain(content))) + "\n")
         except Exception as error:
@@ -81,14 +81,11 @@ def _print_result(task_id: str, content: bytes) -> None:
 
 
 async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], into: str) -> None:
-    """Write the output files of the tasks that succeeded to a directory.
-
-    Args:
-        into: see `Downloader`.
+    """Download successful tasks' output files. See `Downloader` for `into`.
 
     Raises:
-        TaskFailed: a task has not succeeded. The files of the others were written.
-        CliError: no task has returned a file, or two tasks have returned files with the same name.
+        TaskFailed: a task did not succeed. The other tasks' files are written first.
+        CliError: there are no output files, or two tasks' file names collide.
     """
     succeeded = [task for task in tasks if task.state is TaskState.SUCCEEDED]
     if succeeded:
@@ -98,7 +95,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
                 "raftctl run --out 'frame_*.png' ... collects files",
             )
         downloader = Downloader(options, client, into, None)
-        for task in succeeded:  # before anything is written
+        for task in succeeded:  # validate before writing anything
             downloader.validate(task)
         files = {task.task_id: [str(path) for path in await downloader.save(task)] for task in succeeded}
         output.emit(

@@ -1,1 +1,1 @@
-"""How commands wait for tasks and jobs, and what they print meanwhile and afterwards. Read `wait` first."""
+"""Waiting for tasks and jobs, and reporting their progress, output and outcome. Start with `wait`."""

@@ -1,4 +1,4 @@
-"""Writes the files that tasks return to a directory, for ``run --out`` and ``result --into``."""
+"""Downloading task output files, for ``run --out`` and ``result --into``."""
 
 import asyncio
 import os
@@ -22,15 +22,15 @@ from raftd.errors import RaftdError
 
 
 class Downloader:
-    """The files that one command writes. No file of a task replaces that of another task.
+    """Downloads output files for one command, and prevents tasks from overwriting each other's files.
 
     Args:
-        into: the directory; ``{}`` stands for the index or value of a task in its array, or for its id if it has none.
-        submission: that of this command, which then writes only the files that it names, and uses only its values.
+        into: the target directory. ``{}`` expands to the task's array index or value, or else to its id.
+        submission: this command's submission, if any. Only its output patterns and array values are then used.
 
     Attributes:
-        earlier: for each task of an earlier command that `submission` reuses, its index in `submission`.
-        done: those of them that had succeeded before. The user may have edited their files since.
+        reused_indexes: the array index in `submission` for each reused task id.
+        succeeded_ids: the reused tasks that had already succeeded. The user may have edited their files since.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Downloader:
         return Destination.from_submission(self._into, self._submission, index, task.task_id)
 
     def _claim_path(self, task: Task, directory: Path, name: str) -> None:
-        """Note that a task writes a file. Raises CliError if another task has returned a file for the same path."""
+        """Reserve a path for a task. Raises CliError if another task has claimed it."""
         if (writer := self._writers.setdefault(directory / name, task.task_id)) != task.task_id:
             per_task_dir = shlex.quote(os.path.join(self._into, "{}"))
             raise CliError(
@@ -70,14 +70,14 @@ class Downloader:
             )
 
     def validate(self, task: Task) -> None:
-        """Raise what `save` would raise for the names in a record. The files in a directory are known only later."""
+        """Validate a task's file names without downloading. Directory contents are only checked by `save`."""
         destination = self._resolve_destination(task)
         for name in task.output_files:
             if destination.resolve_path(name) and not name.endswith("/"):
                 self._claim_path(task, destination.directory, name)
 
     async def save(self, task: Task) -> list[Path]:
-        """Write the files of a task that has succeeded, and return their paths."""
+        """Download a successful task's files and return their paths."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.preserve_edits = task.task_id in self.succeeded_ids
@@ -90,7 +90,7 @@ class Downloader:
             text = f"{task.task_id} has returned {sanitize(min(skipped))}, which --out does not name"
             if task.task_id not in self.reused_indexes:
                 raise CliError(text)
-            self._skip_notes.append(text)  # the earlier command may have had a further --out
+            self._skip_notes.append(text)  # the earlier command may have had an additional --out
         if destination.missing:
             raise CliError(
                 f"{task.task_id} has returned nothing for --out {sanitize(destination.missing[0])}"
@@ -104,7 +104,7 @@ class Downloader:
         return paths
 
     async def fetch(self, task: Task) -> None:
-        """Write the files of an ended task. If this fails, `finish` raises the error: other tasks still run."""
+        """Download a finished task's files. Errors are deferred to `finish`, since other tasks are still running."""
         if task.last_attempt and task.last_attempt.files_deleted:
             self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
@@ -123,11 +123,11 @@ class Downloader:
             self._failures.append(CliError(error.message, error.try_))
         else:
             return
-        if task.job_id and len(self._failures) == 1:  # the job may run for hours
+        if task.job_id and len(self._failures) == 1:  # warn now: the job may run for hours
             output.notify(self._options, f"note: {self._failures[0].message}; the other tasks go on")
 
     def finish(self) -> None:
-        """Say what `fetch` has written. Raises CliError if it could not write the files of a task."""
+        """Print a download summary. Raises CliError if any `fetch` failed."""
         if self._saved_tasks:
             output.notify(self._options, self.format_summary())
         if task_id := self._deleted_files_task_id:
@@ -141,9 +141,9 @@ class Downloader:
             raise CliError(f"files of {tasks} were not written: {first.message}", first.try_)
 
     def format_summary(self) -> str:
-        """Return how many files were written, and where."""
+        """Describe how many files were written, and where."""
         location = "this directory" if self._into == os.curdir else sanitize(self._into)
-        # An archive is one blob with many files.
+        # Count paths rather than blobs, because an archive holds many files.
         counts = Counter(
             task_id for path, task_id in self._writers.items() if path not in self._preserved_paths
         )

@@ -1,4 +1,4 @@
-"""Prints the output of a task while it runs, through all its attempts: for `run`, `submit --follow` and `logs -f`."""
+"""Live task output across attempts, for ``run``, ``submit --follow`` and ``logs -f``."""
 
 import asyncio
 import contextlib
@@ -23,33 +23,30 @@ from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd.base.backoff import ExponentialBackoff
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
-"""The pauses before the output of an attempt is requested again. The first is short: most attempts begin soon."""
+"""Backoff between output requests. It starts low because most attempts start quickly."""
 
 _PENDING_NOTICE_DELAY_S = 2.0
-"""After this time, a message says why a task has not started yet."""
+"""How long a task may stay pending before we explain why."""
 
 _RELEASE_TIMEOUT_S = 1.0
-"""How long a command that ends early tries to tell the node that it reads no more output."""
+"""The timeout for releasing the output stream when the command exits early."""
 
 _RECONNECT_NOTICE_DELAY_S = 2.0
-"""After this time without a connection, a message says so. If one node is lost, another one answers sooner."""
+"""How long a connection may be down before we report it. Failover from a single lost node is faster."""
 
 _LOST_NODE_TIMEOUT_S = 60.0
-"""How long to wait for the rest of the output of an attempt that has ended. Its node may be restarting."""
+"""How long to wait for a finished attempt's remaining output, in case its node is restarting."""
 
 
 _OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
-"""The thread that prints output. There is only one: if it still writes the output of a lost attempt to a slow reader,
-the output of the next attempt must wait."""
+"""A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
 
 
 class Printer:
-    """Prints the output of a task in another thread, because a program such as `less` may read it slowly.
+    """Prints task output on a background thread, so that Ctrl-C works while a pager blocks the write.
 
-    Meanwhile, Ctrl-C must work. The thread may still wait for the reader when raftctl ends.
-
-    Args:
-        transcript: leaves out what earlier attempts have written; None prints everything.
+    The thread may still be blocked when raftctl exits. `transcript`, if given, filters out output that earlier attempts
+    already printed.
     """
 
     def __init__(self, transcript: Transcript | None) -> None:
@@ -57,7 +54,7 @@ class Printer:
         self._writer = LogWriter()
 
     async def write(self, chunk: LogChunk) -> None:
-        """Print a part of the output. Returns when it is written."""
+        """Print a chunk and wait until it is written."""
         await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, self._write, chunk)
 
     def _write(self, chunk: LogChunk) -> None:
@@ -67,30 +64,30 @@ class Printer:
 
 
 class TaskWatch:
-    """The latest record of a task, which `watch_task` keeps up to date."""
+    """A task's latest record, kept up to date by `watch_task`."""
 
     def __init__(self, task: Task) -> None:
         self.task = task
         self._changed = asyncio.Event()
 
     def update(self, task: Task) -> None:
-        """Replace the record."""
+        """Replace the record and wake all waiters."""
         self.task = task
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def wait_until(self, predicate: Callable[[Task], bool]) -> Task:
-        """Wait until the task meets a condition. `predicate` returns whether it does. Return the task."""
+        """Wait until the task satisfies `predicate`, and return it."""
         while not predicate(self.task):
             await self._changed.wait()
         return self.task
 
     def attempt(self, number: int) -> Attempt | None:
-        """Return an attempt; None if it has not begun, or if the cluster has forgotten it."""
+        """Return an attempt, or None if it has not started or was evicted."""
         return next((attempt for attempt in self.task.attempts if attempt.number == number), None)
 
     def outcome(self, number: int) -> AttemptOutcome:
-        """Return how an attempt has ended; RUNNING if it has not, also if it has not begun."""
+        """Return an attempt's outcome. One that has not started counts as RUNNING, an evicted one as LOST."""
         if (attempt := self.attempt(number)) is not None:
             return attempt.outcome
         last = self.task.last_attempt
@@ -98,27 +95,27 @@ class TaskWatch:
         return AttemptOutcome.LOST if is_evicted else AttemptOutcome.RUNNING
 
     async def wait_finished(self, number: int) -> None:
-        """Wait until an attempt has ended."""
+        """Wait until an attempt finishes."""
         await self.wait_until(lambda _: self.outcome(number) is not AttemptOutcome.RUNNING)
 
     async def wait_lost(self, number: int) -> None:
-        """Wait until the node of an attempt is lost."""
+        """Wait until an attempt's node is lost."""
         await self.wait_until(lambda _: self.outcome(number) is AttemptOutcome.LOST)
 
 
 @asynccontextmanager
 async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
-    """Watch a task until the block ends. If the connection to the cluster is lost, try again."""
+    """Watch a task for the duration of the block, reconnecting as needed."""
     watch = TaskWatch(await client.task(task_id))
     loop, notice_timer = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
         if watch.task.state.terminal:
-            return  # the record does not change any more
+            return  # the record is final
         changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
         async with aclosing(changes) as batches:
             async for batch in batches:
-                notice_timer.close()  # cancels the message about the last interruption
+                notice_timer.close()  # cancel any pending reconnect notice
                 if batch.interruption is not None:
                     text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
                     notice_timer.callback(
@@ -128,7 +125,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                     if change.task is not None:
                         watch.update(change.task)
                 while batch.gap:
-                    with contextlib.suppress(errors.Unavailable):  # this takes some time before it fails
+                    with contextlib.suppress(errors.Unavailable):  # fails slowly, so this does not spin
                         watch.update(await client.task(task_id))
                         break
 
@@ -138,14 +135,14 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
 
 
 def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]:
-    """Return a context manager with the `Transcript` for a task whose output this command prints."""
+    """Return a context manager that yields a `Transcript` for the task."""
     return closing(Transcript(task_id, partial(output.notify, options), is_terminal=sys.stdout.isatty()))
 
 
 async def follow_tasks(
     options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], attempt: int, tail: int | None
 ) -> None:
-    """Print the output of tasks until they have ended, one after the other. Args are as in `print_output`."""
+    """Follow each task's output in turn until it finishes. See `print_output` for the arguments."""
     for task_id in task_ids:
         if len(task_ids) > 1:
             output.notify(options, f"==> {task_id} <==")
@@ -165,12 +162,12 @@ async def follow_task(
     tail: int | None = None,
     transcript: Transcript | None = None,
 ) -> Task:
-    """Print the output of every attempt. Return the task when it has ended.
+    """Stream the output of every attempt, and return the finished task.
 
     Args:
-        tail: print only this many lines of the output that exists already, and only of the last attempt; None for all.
-        transcript: given if the task was submitted with `complete_output`, and this is the program that reads it. Then
-            each part of the output is printed only once, even if the task runs several times.
+        tail: limit existing output to this many lines of the latest attempt; None for everything.
+        transcript: deduplicates output across attempts. Pass one if the task was submitted with `complete_output` and
+            this process is its consumer.
     """
     if transcript is not None:
         transcript.skipped = redirected_streams(watch.task)
@@ -187,12 +184,12 @@ async def follow_task(
         if notice := _describe_rerun(watch.attempt(last_printed), attempt):
             output.notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
-            # The printing thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
+            # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
             await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
         last_printed = attempt.number
         try:
             await _follow_attempt(options, client, watch, last_printed, tail, Printer(transcript))
-        except BaseException:  # includes the cancellation after a signal or a closed pipe
+        except BaseException:  # includes cancellation by a signal or a closed pipe
             if transcript is not None:
                 await _release_output(client, task.task_id, last_printed)
             raise
@@ -200,7 +197,7 @@ async def follow_task(
 
 
 async def _release_output(client: AsyncClient, task_id: str, attempt: int) -> None:
-    """Let the program go on without this command. If the node cannot be told, it notices this later."""
+    """Let the program continue without a consumer. This is best effort: the node eventually notices anyway."""
     with contextlib.suppress(errors.RaftdError, TimeoutError):
         async with asyncio.timeout(_RELEASE_TIMEOUT_S):
             await client.release_output(task_id, attempt)
@@ -213,7 +210,7 @@ def _next_attempt(task: Task, last_printed: int) -> Attempt | None:
 
 
 def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
-    """Return why a task runs again, and where; empty if no earlier attempt has run."""
+    """Explain why and where a task is rerun, or return an empty string if no earlier attempt ran."""
     if previous is None or previous.outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.WITHDRAWN):
         return ""
     if previous.outcome is AttemptOutcome.LOST:
@@ -224,11 +221,7 @@ def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
 async def _wait_for_attempt(
     options: GlobalOptions, client: AsyncClient, watch: TaskWatch, last_printed: int
 ) -> Task:
-    """Wait until a new attempt has started, or the task has ended. Return the task.
-
-    Args:
-        shown: the number of the last attempt whose output was printed; 0 if there is none.
-    """
+    """Wait until an attempt after `last_printed` (0 for none) starts or the task finishes, and return the task."""
 
     def is_ready(task: Task) -> bool:
         return task.state.terminal or _next_attempt(task, last_printed) is not None
@@ -237,7 +230,7 @@ async def _wait_for_attempt(
         async with asyncio.timeout(_PENDING_NOTICE_DELAY_S):
             return await watch.wait_until(is_ready)
     task_id = watch.task.task_id
-    with contextlib.suppress(errors.Unavailable):  # `watch_task` reports a lost connection
+    with contextlib.suppress(errors.Unavailable):  # `watch_task` reports connection loss
         explanation = await client.explain(task_id)
         if not is_ready(explanation.task):
             await report_pending(options, client, explanation)
@@ -252,10 +245,10 @@ async def _follow_attempt(
     tail: int | None,
     printer: Printer,
 ) -> None:
-    """Print the output of an attempt until it has ended or its node is lost."""
+    """Stream an attempt's output until it finishes or its node is lost."""
     waiters = [asyncio.create_task(_print_attempt(options, client, watch, attempt_no, tail, printer))]
     if watch.outcome(attempt_no) is AttemptOutcome.RUNNING:
-        # The client would try for a long time to read the rest of the output from a lost node.
+        # Otherwise the client would keep retrying the lost node for a long time.
         waiters.append(asyncio.create_task(watch.wait_lost(attempt_no)))
     try:
         done, _ = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
@@ -275,14 +268,14 @@ async def _print_attempt(
     tail: int | None,
     printer: Printer,
 ) -> None:
-    """Print the output of an attempt until it has ended. Reconnect if the stream is lost."""
+    """Stream an attempt's output until it finishes, reconnecting if the stream breaks."""
     task_id, seen, transcript = watch.task.task_id, OutputCursor(), printer.transcript
     if tail is not None:
-        with contextlib.suppress(errors.LogsGone):  # the attempt has not written anything yet
+        with contextlib.suppress(errors.LogsGone):  # no output yet
             existing = [chunk async for chunk in client.logs(task_id, attempt=attempt_no)]
             for chunk in last_lines([part for chunk in existing if (part := seen.advance(chunk))], tail):
                 await printer.write(chunk)
-    # A client that consumes the output waits long for a node that restarts. A lost attempt is not worth that.
+    # A consuming read waits a long time for a restarting node, which is not worthwhile for a lost attempt.
     consume = transcript is not None and watch.outcome(attempt_no) is not AttemptOutcome.LOST
     backoff, lost_at_s = ExponentialBackoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S), None
 
@@ -309,11 +302,11 @@ async def _print_attempt(
                     if (fresh := seen.advance(chunk)) is not None:
                         await printer.write(fresh)
         except (errors.LogsGone, errors.Unavailable) as error:
-            read_error = error.message  # perhaps the attempt has not begun yet
+            read_error = error.message  # the attempt may not have started yet
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(backoff.next_delay()):
                 await watch.wait_finished(attempt_no)
-        # If the attempt has ended after a request that failed, its output may be there now. So ask again.
+        # If the attempt finished after a failed request, its output may be available now, so retry.
         if was_finished or (not read_error and watch.outcome(attempt_no) is not AttemptOutcome.RUNNING):
             break
     attempt = watch.attempt(attempt_no)

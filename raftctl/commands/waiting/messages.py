@@ -1,4 +1,4 @@
-"""What commands print about tasks that were submitted: their ids, their problems, and what to do next."""
+"""Status messages, warnings and errors about submitted tasks."""
 
 import asyncio
 import re
@@ -21,7 +21,7 @@ from raftd.errors import RaftdError
 
 
 def format_submitted(accepted: Accepted) -> str:
-    """Return the ids that a submission got: ``submitted t3``, or ``submitted j1: 20 tasks, t1 to t20``."""
+    """Format the assigned ids: ``submitted t3`` or ``submitted j1: 20 tasks, t1 to t20``."""
     if not accepted.job_id:
         return f"submitted {accepted.task_id}"
     first, *rest = accepted.task_ids
@@ -30,9 +30,9 @@ def format_submitted(accepted: Accepted) -> str:
 
 
 def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
-    """Return the error for a failure after a successful submission.
+    """Wrap an error that occurred after a successful submission.
 
-    The error names the task or job, so that the user waits for it and does not submit it again.
+    The message includes the task or job id, so that the user waits for it instead of resubmitting.
     """
     hint = f"raftctl wait {ident}"
     if isinstance(error, OSError):
@@ -47,11 +47,11 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
 def timeout_error(
     ident: str, timeout_s: float | None, *, other_count: int = 0, follow: bool = True
 ) -> WaitTimedOut:
-    """Return the error for a task or job that has not ended within ``--timeout``.
+    """Return the error for a task or job that did not finish within ``--timeout``.
 
     Args:
-        others: how many other tasks and jobs have not ended either.
-        follows: whether the command has printed the output.
+        other_count: the number of other unfinished tasks and jobs.
+        follow: whether the command was streaming output.
     """
     subject = f"{ident} and {other_count} more are" if other_count else f"{ident} is"
     hint = f"raftctl logs -f {ident}" if follow else f"raftctl wait {ident}"
@@ -59,7 +59,7 @@ def timeout_error(
 
 
 def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
-    """Print after Ctrl-C that these tasks or jobs continue, and how to cancel them."""
+    """Tell the user, after Ctrl-C, that these tasks or jobs are still running and how to cancel them."""
     if not ids:
         return
     preview = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
@@ -68,20 +68,20 @@ def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
 
 
 def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
-    """Print the cluster's warnings about submissions. They announce lost results, so ``-q`` does not hide them."""
+    """Print the cluster's submission warnings. They concern lost results, so ``-q`` does not suppress them."""
     for reply in accepted:
         if reply.note:
             output.print_error(options.with_cluster_option(f"warning: {reply.note}"))
 
 
 def warn_evicted(job: Job) -> None:
-    """Warn if results of a job are gone, even with ``-q``."""
+    """Warn if any of a job's results were evicted, even with ``-q``."""
     if job.evicted_count:
         output.print_error(f"warning: {job.job_id}: {views.tasks.format_eviction(job)}")
 
 
 def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submission, str]]) -> None:
-    """Print the zone and the next three dates of each schedule among the submitted tasks."""
+    """Print the time zone and next three run times for each submitted schedule."""
     for submission, task_id in submitted:
         if submission.cron:
             zone = submission.zone or cron.local_zone()
@@ -102,14 +102,13 @@ async def warn_unschedulable(
     *,
     will_wait: bool = False,
 ) -> None:
-    """Print a note for each submitted task that no node can run, that is paused, or that was cancelled at once.
+    """Warn about tasks that fit on no node, are paused, or were cancelled immediately (e.g. by a failed dependency).
 
-    For example, a task is cancelled at once if it depends on a task that has failed. Check at most ``MAX_EXPLANATIONS``
-    tasks, and only one of several with the same needs and dependencies. If the cluster does not answer soon, print
-    nothing: the tasks were accepted in any case.
+    One task is sampled per distinct set of requirements, up to `MAX_EXPLANATIONS`. The tasks are already accepted, so
+    this gives up silently if the cluster is slow to respond.
 
     Args:
-        waits: whether the command waits for the tasks. It then prints how they end, so a note about that is not needed.
+        will_wait: skip cancellation warnings, because the command will print each task's outcome anyway.
     """
     if options.quiet:
         return
@@ -141,14 +140,14 @@ async def warn_unschedulable(
 async def report_pending(
     options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
 ) -> None:
-    """Print why a task waits: ``no node can run t3 now (label gpu=yes is missing), so it waits; for details: ...``."""
+    """Explain why a task is pending, e.g. ``no node can run t3 now (label gpu=yes is missing), so it waits``."""
     task_id = report.task.task_id
     hint = f"raftctl task explain {task_id}"
     if not report.nodes or any(row.fits for row in report.nodes):
         output.notify(options, f"{prefix}{report.summary}; for details: {hint}")
         return
     nodes: list[NodeRow] = []
-    with suppress(RaftdError, TimeoutError):  # the reasons of the explanation are enough
+    with suppress(RaftdError, TimeoutError):  # node details are optional
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
             nodes = [node for node in (await client.status()).nodes if node.health == "up"]
     too_large = resources.explain_oversize(report.task, nodes)

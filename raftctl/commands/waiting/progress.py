@@ -1,4 +1,4 @@
-"""The progress of tasks: a line on stderr that is updated twice a second, if stderr is a terminal."""
+"""A live progress line, refreshed twice per second when stderr is a terminal."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.5
 MAX_POLL_INTERVAL_S = 30.0
-"""Without a terminal, the time between two checks for a pause doubles up to this."""
+"""Without a terminal, polling for paused work backs off exponentially to this interval."""
 MAX_PAUSE_CHECKS = 100
-"""Only this many of the unfinished tasks and jobs are checked for a pause."""
+"""The maximum number of unfinished tasks and jobs to check per poll."""
 
 ProgressPoller = Callable[[], Awaitable["RenderableType"]]
-"""Asks the cluster, and returns the line to show."""
+"""Queries the cluster and returns the line to display."""
 
 
 @asynccontextmanager
 async def show_progress(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
-    """Show the progress of tasks and jobs while the block runs. The caller adds those that have ended to `finished`."""
+    """Display progress for the duration of the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
         if show is None:
             async with background_task(_watch_for_pause(options, client, ids, finished)):
@@ -56,20 +56,20 @@ async def show_progress(
 async def _watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
-    """Say once if the work is paused, because the wait would otherwise go on for ever without a word."""
+    """Warn once if the work is paused, since the command would otherwise appear to hang."""
     delay_s = POLL_INTERVAL_S
     while True:
         await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
-        with suppress(RaftdError):  # the wait itself gets the same error, and handles it
+        with suppress(RaftdError):  # the main wait handles the same error
             if ident := await _find_paused(client, [item for item in ids if item not in finished]):
                 await warn_paused(options, client, ident)
                 return
 
 
 async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -> None:
-    """Say that a task or job is paused, and how to resume it."""
+    """Report that a task or job is paused, and how to resume it."""
     paused: set[str] = set()
-    # Resuming a job does not reach the tasks that it reuses, so name their own jobs.
+    # Resuming a job does not affect its reused tasks, so suggest their original jobs.
     if is_job(ident) and (await client.job(ident)).reused_count:
         tasks = await read_tasks(client, await client.current_task_ids(ident))
         paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
@@ -78,7 +78,7 @@ async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -
 
 
 async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
-    """Return one of these tasks and jobs that is paused; empty if there is none."""
+    """Return the id of a paused task or job, or an empty string."""
     for job_id in filter(is_job, ids[:MAX_PAUSE_CHECKS]):
         if (await client.job(job_id)).paused:
             return job_id
@@ -91,9 +91,9 @@ async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
 def _make_totals_poller(
     client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> ProgressPoller:
-    """Return a function that asks how far the tasks and jobs are: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
+    """Return a poller for aggregate progress: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
     task_ids = {ident for ident in ids if not is_job(ident)}
-    line: TaskProgress | None = None  # it remembers earlier counts, to estimate the time that is left
+    line: TaskProgress | None = None  # kept across polls to estimate the remaining time
 
     async def poll() -> TaskProgress:
         nonlocal line
@@ -117,7 +117,7 @@ def _make_totals_poller(
 
 
 async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
-    """Return what a task does: ``t7 ━━━━╸──── 45%, n3, 12 s``, or why it does not run."""
+    """Return one task's progress (``t7 ━━━━╸──── 45%, n3, 12 s``), or the reason it is not running."""
     from rich.text import Text
 
     rows = (await client.status(recent_count=0)).executing
@@ -147,5 +147,5 @@ async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], N
             )
             show(Text(message, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
-            return  # stop updating the progress; the command gets the same error, and reports it
+            return  # the command itself reports the same error
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,6 +1,6 @@
-"""Prints the output of tasks, also while they run.
+"""Printing task output.
 
-What a task wrote to stdout goes to stdout, and what it wrote to stderr to stderr. Messages about the task go to stderr.
+A task's stdout and stderr go to raftctl's corresponding streams. Messages about the task go to stderr.
 """
 
 import asyncio
@@ -30,15 +30,15 @@ from raftd.errors import LogsGone, RaftdError
 
 
 class LogWriter:
-    """Writes a task's output to stdout and stderr. If a part of the output is missing, a message on stderr says so."""
+    """Writes task output to stdout and stderr, and reports gaps on stderr."""
 
     def __init__(self) -> None:
         self._mid_line = False
 
     def write(self, chunk: LogChunk) -> None:
-        """Write a part of the output. If the node did not keep this part, print how large it was."""
+        """Write a chunk, or the size of the gap if the node discarded it."""
         if chunk.left_out_bytes:
-            # Write this to stderr, because a program may read stdout.
+            # Keep the marker out of stdout, which another program may be parsing.
             line_end = "\n" if self._mid_line else ""
             output.print_error(
                 f"{line_end}... {format_size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
@@ -49,18 +49,18 @@ class LogWriter:
         self._mid_line = not chunk.data.endswith(b"\n")
 
     def end_line(self) -> None:
-        """On a terminal, begin a new line if the output has ended in the middle of one."""
+        """Terminate a partial line if stdout is a terminal."""
         if self._mid_line and sys.stdout.isatty():
             output.write_output(b"\n")
         self._mid_line = False
 
 
 def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
-    """Return the last lines of an output; all of them if `count` is None. Lines of stdout and stderr count together."""
+    """Return the last `count` lines across stdout and stderr, or everything if `count` is None."""
     if count is None or not chunks:
         return list(chunks)
     tail: list[LogChunk] = []
-    newlines = -1 if chunks[-1].data.endswith(b"\n") else 0  # the last line end is part of the last line
+    newlines = -1 if chunks[-1].data.endswith(b"\n") else 0  # a trailing newline does not start a line
     for chunk in reversed(chunks):
         start = len(chunk.data)
         while newlines < count and (offset := chunk.data.rfind(b"\n", 0, start)) >= 0:
@@ -72,9 +72,9 @@ def last_lines(chunks: Sequence[LogChunk], count: int | None) -> list[LogChunk]:
 
 
 async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str]:
-    """Return these ids, with the last run in the place of each schedule. Raises NotFound if one has had no run."""
+    """Replace each schedule id with that of its last run. Raises NotFound if a schedule has never run."""
     runs = {}
-    # A stale read, because output can be read while the cluster has no leader.
+    # Use a stale read so that output stays available without a leader.
     async for task in client.tasks(task_ids=[ident for ident in ids if not is_job(ident)], stale=True):
         if task.schedule is not None:
             runs[task.task_id] = last_run_id(task)
@@ -84,18 +84,18 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
 async def print_output(
     options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
 ) -> None:
-    """Print what a task has written so far.
+    """Print a task's output so far.
 
     Args:
-        attempt: the number of an attempt; 0 for the last one.
-        tail: print only this many of the last lines; None for all.
+        attempt: the attempt number; 0 for the latest.
+        tail: the number of trailing lines to print; None for all.
     """
-    # Fetch all output before printing it, so that no other message appears in the middle of the output.
+    # Fetch everything first, so that other messages are not interleaved with the output.
     _print_chunks(options, last_lines([chunk async for chunk in client.logs(task_id, attempt=attempt)], tail))
 
 
 def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: str = "") -> bool:
-    """Print an output, below a heading on stderr if it is not empty. Return whether it has all of stdout."""
+    """Print chunks, under an optional heading on stderr. Return whether stdout was complete."""
     if chunks and heading:
         output.notify(options, heading)
     writer = LogWriter()
@@ -112,10 +112,9 @@ def _print_chunks(options: GlobalOptions, chunks: Sequence[LogChunk], heading: s
 def _read_outputs(
     client: AsyncClient, tasks: Sequence[Task], attempt: int = 0, *, skip_redirected: bool = False
 ) -> AsyncIterator[tuple[Task, list[LogChunk] | RaftdError]]:
-    """Yield each task in turn with its output, or with the reason why that cannot be read.
+    """Yield each task, in order, with its output or the error from reading it.
 
-    Args:
-        skip_redirected: leave out the streams that a task writes to files.
+    `skip_redirected` omits streams that the task redirects to files.
     """
 
     async def read(task: Task) -> list[LogChunk] | RaftdError:
@@ -140,7 +139,7 @@ async def print_outputs(
     *,
     failed_only: bool,
 ) -> None:
-    """Print the output of tasks and of all tasks of jobs, each below a heading. Args are as in `print_output`."""
+    """Print the output of tasks and jobs, with a heading per task. See `print_output` for the arguments."""
     states = [TaskState.FAILED] if failed_only else []
     is_empty = True
     for ident in ids:
@@ -164,9 +163,9 @@ async def print_outputs(
 
 
 def _is_repeated(task: Task, reasons: Counter[tuple[TaskState, str]]) -> bool:
-    """Return whether a task has ended without running, for the same reason as an earlier one. Count it in `reasons`.
+    """Count a task that finished without running in `reasons`, and return whether its reason was already seen.
 
-    A cancelled job can have thousands of such tasks, and one line for each reason is enough.
+    A cancelled job can have thousands of such tasks; one line per reason is enough.
     """
     if task.attempts or not task.state.terminal:
         return False
@@ -182,23 +181,19 @@ def _print_task(
     tail: int | None = None,
     skipped: Collection[OutputStream] = (),
 ) -> bool:
-    """Print the output of a task below a heading, and why it failed or was cancelled.
-
-    Returns:
-        Whether all of its stdout was printed.
-    """
+    """Print a task's heading, output and failure reason. Return whether stdout was complete."""
     if isinstance(logs, RaftdError):
         stdout = None if attempt or tail is not None else inline_stdout(task)
         stdout = b"" if OutputStream.STDOUT in skipped else stdout
         is_complete = stdout is not None
         missing = "stderr" if is_complete else "output"
-        # A task can be cancelled after it has got a slot, but before it has started. Then no output is missing.
+        # A task that was cancelled between assignment and start has no output to miss.
         has_started = any(run.started_at_ms is not None for run in task.attempts)
         if has_started or not (task.state is TaskState.CANCELLED and isinstance(logs, LogsGone)):
             output.notify(options, f"the {missing} of {task.task_id} cannot be read: {logs.message}")
         output.write_output(stdout or b"")
     else:
-        # If stdout goes to a file, the terminal would show nothing but headings.
+        # With stdout redirected, the terminal would show nothing but headings.
         omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
         heading = "" if omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
         is_complete = _print_chunks(options, last_lines(logs, tail), heading)
@@ -214,19 +209,19 @@ async def print_as_completed(
     job_id: str,
     downloader: Downloader | None,
 ) -> tuple[list[Task], list[str]]:
-    """Print the output of each task when it ends, and fetch its files, until all have ended.
+    """Print each task's output and download its files as it finishes.
 
     Args:
-        job_id: the job that all of them belong to; empty if there is none.
+        job_id: the job that contains all the tasks; empty if there is none.
 
     Returns:
-        The tasks, and the ids of those that have succeeded but whose stdout was not printed completely.
+        The finished tasks, and the ids of successful ones whose stdout was incomplete.
     """
     finished: asyncio.Queue[Task | None] = asyncio.Queue()
     incomplete: list[str] = []
 
     async def print_all() -> None:
-        reasons = Counter[tuple[TaskState, str]]()  # the summary at the end has the numbers
+        reasons = Counter[tuple[TaskState, str]]()  # the final summary reports the counts
         is_done = False
         while not is_done:
             batch = [await finished.get(), *(finished.get_nowait() for _ in range(finished.qsize()))]
@@ -247,7 +242,7 @@ async def print_as_completed(
 
 
 def raise_if_incomplete(task_ids: Sequence[str]) -> None:
-    """Raise CliError if there are tasks whose stdout was not printed completely."""
+    """Raise CliError if `task_ids`, the tasks with incomplete stdout, is not empty."""
     if task_ids:
         first, *rest = task_ids
         tasks = f"{first} and {pluralize(len(rest), 'other task')}" if rest else first

@@ -1,13 +1,13 @@
-"""What was printed of a task's output, so that a further attempt prints only what is new.
+"""Deduplication of task output across attempts.
 
-If a node is lost, its program runs again on another node and writes its output again. As long as it writes the same
-bytes, the part that was printed is skipped. But often it writes something else, for example the time:
+When a node is lost, its program restarts elsewhere and replays its output. The prefix that was already printed is
+skipped as long as the bytes match. Output often diverges, though, for example because of timestamps:
 
-- People read stderr and terminals. They get a note, and then the new output from its beginning (`DisplayStream`).
-- Programs read any other stdout, and must not get a mixture of two attempts. They get nothing more, and the command
-  fails when the task has ended (`ExactStream`).
+- stderr and terminals are read by people, who see a note followed by the full new output (`DisplayStream`).
+- Redirected stdout is read by programs and must never mix two attempts. Output stops, and the command fails once the
+  task finishes (`ExactStream`).
 
-`raftctl.commands.waiting.follow` reads and prints.
+`raftctl.commands.waiting.follow` does the reading and printing.
 """
 
 import os
@@ -26,34 +26,34 @@ from raftctl.errors import CliError
 from raftd.base.digests import Hash
 
 MAX_HISTORY_BYTES = 16 * 1024 * 1024
-"""If more than this was shown, a further attempt counts as different. This limits the memory."""
+"""Bounds memory use. Beyond this much output, a new attempt is assumed to diverge."""
 
 
 def redirected_streams(task: Task) -> set[OutputStream]:
-    """Return the streams that a task writes to files. The command that runs the task does not print them."""
+    """Return the streams that a task redirects to files. The submitting command does not print these."""
     files = {OutputStream.STDOUT: task.stdout, OutputStream.STDERR: task.stderr}
     return {stream for stream, file in files.items() if file}
 
 
 class OutputMismatch(CliError):
-    """stdout is incomplete: a part is missing, or a further attempt has written something else."""
+    """stdout is incomplete, because output was lost or a later attempt diverged."""
 
 
 class DisplayStream:
-    """The printed part of a stream that people read."""
+    """Tracks the printed prefix of a human-readable stream."""
 
     def __init__(self) -> None:
         self._history = bytearray()
-        self._position = 0  # how much the current attempt has written
-        self.is_behind = False  # whether it has not yet written everything that earlier attempts have written
+        self._position = 0  # bytes written by the current attempt
+        self.is_behind = False  # whether that attempt is still replaying printed output
 
     def begin_attempt(self) -> None:
-        """Expect the output from its beginning."""
+        """Rewind for a new attempt."""
         self._position = 0
         self.is_behind = bool(self._history)
 
     def feed(self, data: bytes) -> tuple[bytes, bool]:
-        """Take the next bytes of the current attempt. Return what to print, and whether the output starts again."""
+        """Consume the attempt's next bytes. Return the bytes to print, and whether the output diverged and restarts."""
         start, self._position = self._position, self._position + len(data)
         overlap = self._history[start : self._position]
         diverged = self.is_behind and (len(self._history) > MAX_HISTORY_BYTES or not data.startswith(overlap))
@@ -67,28 +67,28 @@ class DisplayStream:
 
 
 class ExactStream:
-    """The printed part of a stream that a program reads. It can be larger than the memory, so only its hash is kept."""
+    """Tracks the printed prefix of a machine-readable stream by its hash, since it may not fit in memory."""
 
     def __init__(self) -> None:
         self._printed_bytes = 0
         self._printed_hash = Hash()
         self._position = 0
-        self._replay_hash = Hash()  # what the current attempt has written, up to `_printed_bytes`
+        self._replay_hash = Hash()  # covers the current attempt's first `_printed_bytes` bytes
 
     @property
     def is_behind(self) -> bool:
-        """Whether the current attempt has written less than what was printed."""
+        """Whether the current attempt is still replaying printed output."""
         return self._position < self._printed_bytes
 
     def begin_attempt(self) -> None:
-        """Expect the output from its beginning."""
+        """Rewind for a new attempt."""
         self._position = 0
         self._replay_hash = Hash()
 
     def feed(self, data: bytes) -> tuple[bytes, bool]:
-        """Take the next bytes of the current attempt. Return what to print, and whether the attempt differs.
+        """Consume the attempt's next bytes. Return the bytes to print, and whether the output diverged.
 
-        A difference is known when the attempt has written as much as was printed. Give it no more bytes after that.
+        Divergence is only detected once the attempt has caught up. Do not feed a diverged attempt any more data.
         """
         overlap = data[: max(self._printed_bytes - self._position, 0)]
         unseen = data[len(overlap) :]
@@ -102,36 +102,36 @@ class ExactStream:
 
 
 class Transcript:
-    """What was printed of all attempts of a task. Close it after `check_complete`.
+    """Tracks a task's printed output across attempts. Call `check_complete`, then `close`.
 
     Args:
-        task_id: named in messages.
-        say: prints a note for the user.
+        task_id: used in messages.
+        notify: prints a note to the user.
         is_terminal: whether stdout is a terminal.
     """
 
     def __init__(self, task_id: str, notify: Callable[[str], None], *, is_terminal: bool) -> None:
         self._task_id = task_id
         self._notify = notify
-        self.skipped: set[OutputStream] = set()  # the streams that are not printed
+        self.skipped: set[OutputStream] = set()  # streams to suppress
         self._stdout = DisplayStream() if is_terminal else ExactStream()
         self._stderr = DisplayStream()
-        self._mismatch = ""  # why the stdout of the current attempt is not printed completely
-        # The stdout of an attempt that may differ. Its node deletes what this command has read, also the skipped part.
+        self._mismatch = ""  # why the current attempt's stdout is incomplete
+        # A copy of stdout in case the attempt diverges. The node discards consumed output, even the skipped prefix.
         self._spool: IO[bytes] | None = None
 
     def begin_attempt(self) -> None:
-        """Expect the output of a further attempt."""
+        """Reset for a new attempt."""
         self._stdout.begin_attempt()
         self._stderr.begin_attempt()
         self._mismatch = ""
         self.close()
         if isinstance(self._stdout, ExactStream) and self._stdout.is_behind:
-            with suppress(OSError):  # without the copy, the error names only `raftctl logs`
+            with suppress(OSError):  # without a spool file, the error only suggests `raftctl logs`
                 self._spool = tempfile.NamedTemporaryFile(prefix="raftctl-")  # noqa:SIM115  # see `close`
 
     def feed(self, chunk: LogChunk) -> LogChunk | None:
-        """Take the next part of the current attempt's output. Return what must be printed of it, or None."""
+        """Consume the current attempt's next chunk, and return the part to print, if any."""
         if chunk.stream in self.skipped:
             return None
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
@@ -156,11 +156,11 @@ class Transcript:
                 f"{self._task_id} now writes different output, so stdout ends here; waiting for its end"
             )
         elif not stream.is_behind:
-            self.close()  # the rest is new, and cannot differ
+            self.close()  # caught up, so the attempt can no longer diverge
         return replace(chunk, data=unseen) if unseen else None
 
     def mark_incomplete(self, reason: str) -> None:
-        """Record that a part of the current attempt's stdout cannot be read."""
+        """Record that part of the current attempt's stdout is unavailable."""
         self._mismatch = "" if OutputStream.STDOUT in self.skipped else reason
         self.close()
 
@@ -175,12 +175,12 @@ class Transcript:
         self.close()  # the disk is nearly full
 
     def check_complete(self, task: Task) -> None:
-        """Check that stdout has got exactly what the last attempt of an ended task has written.
+        """Verify that stdout received exactly the final attempt's output.
 
-        If the task has not succeeded, a shorter output is not an error: the exit status of its program says more.
+        Shorter output is tolerated if the task did not succeed, since its exit status is more informative.
 
         Raises:
-            OutputMismatch: it has got something else. The error says how the task has ended, and where its output is.
+            OutputMismatch: stdout differs. The error gives the task's outcome and where to find its output.
         """
         if not self._mismatch and self._stdout.is_behind and task.state is TaskState.SUCCEEDED:
             truncation = "has started again, and has written only the beginning of its earlier output"
@@ -200,8 +200,8 @@ class Transcript:
         raise OutputMismatch(message, f"raftctl logs {self._task_id}, which prints up to 1 MiB")
 
     def close(self) -> None:
-        """Delete the copy of stdout."""
+        """Delete the spool file."""
         if self._spool is not None:
-            with suppress(OSError):  # on a full disk, the rest of its buffer cannot be written
+            with suppress(OSError):  # flushing fails on a full disk
                 self._spool.close()
         self._spool = None

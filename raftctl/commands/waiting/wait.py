@@ -1,4 +1,4 @@
-"""`wait_for`: the one way in which commands wait until tasks and jobs have ended, and print how they have ended."""
+"""Waiting for tasks and jobs and reporting their outcome. Commands share one implementation, `wait_for`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,16 +32,16 @@ from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_m
 from raftd.errors import ExitCode, RaftdError, TaskNotFound
 
 MAX_CONCURRENT_WATCHES = 16
-"""How many jobs are watched at the same time. Each needs a stream of its own."""
+"""The limit on concurrent job watches, each of which needs its own stream."""
 
 MAX_FAILURES = 10_000
-"""How many failed tasks of a job are read at most, to keep the answer fast."""
+"""The maximum number of failed tasks to fetch per job, which keeps the summary fast."""
 
 
 async def wait_for_selectors(
     options: GlobalOptions, client: AsyncClient, resolutions: Sequence[selectors.Resolution]
 ) -> list[Task | Job]:
-    """Wait for all that some words mean. Return the tasks and jobs whose outcome counts."""
+    """Wait for everything that the selectors match. Return the tasks and jobs that determine the outcome."""
     warn_ambiguous(options, resolutions)
     for resolution in resolutions:
         if resolution.name:
@@ -88,20 +88,20 @@ async def wait_for(
     downloader: Downloader | None = None,
     next_ids: Callable[[], Awaitable[list[str]]] | None = None,
 ) -> list[Task | Job]:
-    """Wait until tasks and jobs have ended, and return them. Show the progress, and print a summary of each.
+    """Wait for tasks and jobs to finish, and return them. Shows progress and prints a summary of each.
 
     Args:
-        follow: print the output of the tasks, and the summary on stderr. `ids` must then have one id. If this is a
-            task, it must have been submitted with `complete_output`.
-        cancel: cancel the work after Ctrl-C, and if the program that reads stdout ends. Otherwise, it continues.
-        submitted: if this command has submitted the work, its tasks, as for `warn_unschedulable`. An error then says that
-            the work was submitted.
-        downloads: with `follow`, it fetches the files of each task of a job when the task has ended.
-        more: returns further ids to wait for. It is called whenever all have ended, until it returns none.
+        follow: stream task output, and print the summary to stderr. Requires a single id; a task must have been
+            submitted with `complete_output`.
+        cancel: cancel the work on Ctrl-C or a broken pipe, instead of leaving it running.
+        submitted: the tasks that this command submitted, as for `warn_unschedulable`. Errors then mention that the
+            submission succeeded.
+        downloader: with `follow`, downloads the files of a job's tasks as they finish.
+        next_ids: returns additional ids to wait for. Called whenever everything has finished, until it returns none.
 
     Raises:
-        WaitTimedOut: the work has not ended within ``--timeout``.
-        CliError: with `follow`, a part of the output could not be printed.
+        WaitTimedOut: the work did not finish within ``--timeout``.
+        CliError: with `follow`, the output is incomplete.
     """
     finished: dict[str, Task | Job] = {}
 
@@ -110,7 +110,7 @@ async def wait_for(
 
     timeout_s = options.explicit_timeout_s
     try:
-        if not follow or is_job(ids[0]):  # `follow_task` says why a single task waits
+        if not follow or is_job(ids[0]):  # `follow_task` explains a single pending task itself
             await warn_unschedulable(options, client, submitted, will_wait=True)
         async with asyncio.timeout(timeout_s):
             await (
@@ -144,7 +144,7 @@ async def wait_for(
 async def _watch(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: dict[str, Task | Job]
 ) -> None:
-    """Wait for tasks and jobs. When one of them ends, add it to `finished` and print its summary."""
+    """Wait for tasks and jobs, adding each to `finished` and printing its summary as it finishes."""
     is_silent = options.for_scripts or options.quiet
     stream_limit = asyncio.Semaphore(MAX_CONCURRENT_WATCHES)
 
@@ -154,7 +154,7 @@ async def _watch(
             output.show(views.tasks.format_outcome(task))
 
     async def watch_job(job_id: str) -> None:
-        async with stream_limit:  # the cluster sends only the end of the job, and nothing about its tasks
+        async with stream_limit:  # the stream reports only job completion, not individual tasks
             finished[job_id] = job = await client.wait_job(job_id)
         if not is_silent:
             await _summarize(options, client, job, output.show)
@@ -181,7 +181,7 @@ async def _follow(
     finished: dict[str, Task | Job],
     downloader: Downloader | None,
 ) -> None:
-    """Do the same as `_watch` for one task or job, and print its output. The summary goes to stderr."""
+    """Like `_watch` for a single task or job, but stream its output and print the summary to stderr."""
     [ident] = ids
     if not is_job(ident):
         with open_transcript(options, ident) as transcript:
@@ -198,14 +198,14 @@ async def _follow(
     raise_if_incomplete(incomplete)
     if job.succeeded == job.total:
         raise_if_missing(task_ids, printed)
-    elif len(printed) < len(task_ids):  # the failure decides the exit code
+    elif len(printed) < len(task_ids):  # the task failure determines the exit code
         warn_evicted(job)
 
 
 async def _summarize(
     options: GlobalOptions, client: AsyncClient, job: Job, show: Callable[[str], None]
 ) -> None:
-    """Print how the tasks of a job have ended, why some have failed, and how to run these again."""
+    """Print a job's outcome counts, its failure reasons and a retry hint."""
     counts = {"succeeded": job.succeeded, "failed": job.failed, "cancelled": job.cancelled}
     show(f"{job.job_id} ended: " + ", ".join(f"{count} {state}" for state, count in counts.items() if count))
     failures = []
@@ -213,7 +213,7 @@ async def _summarize(
         failures = await fetch_failures(client, job)
         for line in views.failures.format_groups(failures):
             show(line)
-    except RaftdError as error:  # the job has ended in any case
+    except RaftdError as error:  # not fatal: the job has already finished
         output.notify(options, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
         failed = [task for failure in failures for task in failure.tasks]
@@ -225,7 +225,7 @@ async def _summarize(
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:
-    """Cancel jobs, and print how to run the rest of them later. If this fails, or after Ctrl-C, they continue."""
+    """Cancel jobs and print a retry hint. They keep running if this fails or is interrupted."""
     try:
         replies = await client.cancel(*ids)
     except (RaftdError, asyncio.CancelledError):
@@ -237,7 +237,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
-    """Return the failed tasks of a job, grouped by their reasons."""
+    """Fetch a job's failed tasks, grouped by failure reason."""
     if not job.failed:
         return []
     failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES)
@@ -245,10 +245,10 @@ async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
 
 
 async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequence[Task | Job]) -> None:
-    """Print the tasks that `wait_for` has returned, and the tasks of the jobs, if ``-o`` asks for data.
+    """Print the result of `wait_for`, with jobs expanded to tasks, if the output format is machine-readable.
 
     Raises:
-        TaskNotFound: all tasks have succeeded, but some were evicted. The others were printed.
+        TaskNotFound: all tasks succeeded, but some were evicted. The rest are printed first.
     """
     if not options.for_scripts:
         return
@@ -280,7 +280,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
 
 
 def exit_if_failed(finished: Sequence[Task | Job]) -> None:
-    """End the command with exit code 5, unless all of these tasks and all tasks of these jobs have succeeded."""
+    """Exit with code 5 unless every task, including those in jobs, succeeded."""
     for item in finished:
         if not (
             item.state is TaskState.SUCCEEDED if isinstance(item, Task) else item.succeeded == item.total
