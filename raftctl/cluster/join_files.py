@@ -61,8 +61,8 @@ def prepare(
 
         source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
     files = {
-        directory / f"{one.name}.join": one
-        for one in join_file.prepare(cluster, addresses, allow, source, names)
+        directory / f"{member.name}.join": member
+        for member in join_file.prepare(cluster, addresses, allow, source, names)
     }
     check_overwrite(files, force=force)
     for path, content in files.items():
@@ -73,33 +73,37 @@ def prepare(
 
 def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
     """Raise CliError if one of these join files exists, unless `force` is set."""
-    found = [str(file) for file in files if file.exists()]
-    if found and not force:
+    existing = [str(file) for file in files if file.exists()]
+    if existing and not force:
         raise CliError(
-            f"these files exist already, and contain keys of a cluster: {', '.join(found)}",
+            f"these files exist already, and contain keys of a cluster: {', '.join(existing)}",
             "another directory, or --force if they are not needed any more",
         )
 
 
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
     """Write the file of a node that is going to be added to the cluster."""
-    own = join_file.read(directory.newest_join_file(record))
-    _write(directory.join_file(node), own.for_new_member(node.name, node.address, _members(record)))
+    template = join_file.read(directory.newest_join_file(record))
+    _write(
+        directory.join_file(node), template.for_new_member(node.name, node.address, _format_members(record))
+    )
 
 
 async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
     """Make an invitation for the workers and write their file, unless they have a valid one."""
     path = directory.invitation_file
-    valid = {one.name for one in await client.admin.invitations() if one.state == "valid"}
-    if path.exists() and join_file.read(path).name in valid:
+    valid_names = {
+        invitation.name for invitation in await client.admin.invitations() if invitation.state == "valid"
+    }
+    if path.exists() and join_file.read(path).name in valid_names:
         return
     path.unlink(missing_ok=True)  # otherwise an interruption could leave the old token under a valid name
     # If the file was lost, its invitation may still have workers. So do not withdraw it, and use another name.
     names = chain([INVITATION], (f"{INVITATION}-{number}" for number in count(2)))
-    name = next(name for name in names if name not in valid)
+    name = next(name for name in names if name not in valid_names)
     token = await client.admin.invite(name, join_file.WORKER)
-    own = join_file.read(directory.newest_join_file(record))
-    content = own.for_invitation(name, join_file.WORKER, token, _members(record))
+    template = join_file.read(directory.newest_join_file(record))
+    content = template.for_invitation(name, join_file.WORKER, token, _format_members(record))
     _write(directory.invitation_file, content)
 
 
@@ -114,14 +118,14 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
     """Write the present members and signing certificates to the file of the workers, if there is one."""
     if not directory.invitation_file.exists():
         return
-    found = join_file.read(directory.invitation_file)
+    current = join_file.read(directory.invitation_file)
     certificates = join_file.read(directory.newest_join_file(record)).signing_certificates
-    wanted = replace(found, members=_members(record), signing_certificates=certificates)
-    if wanted != found:
-        _write(directory.invitation_file, wanted)
+    updated = replace(current, members=_format_members(record), signing_certificates=certificates)
+    if updated != current:
+        _write(directory.invitation_file, updated)
 
 
-def _members(record: ClusterRecord) -> tuple[str, ...]:
+def _format_members(record: ClusterRecord) -> tuple[str, ...]:
     return tuple(node.peer_spec for node in record.possible_members)
 
 

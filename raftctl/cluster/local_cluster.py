@@ -66,25 +66,27 @@ class LocalCluster:
         kinds = None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
-        self._home = ForkGuard()
+        self._fork_guard = ForkGuard()
         self._size = nodes
-        _open.add(self)
+        _open_clusters.add(self)
         try:
-            request = UpOptions(size=nodes, slots=slots, allow=kinds)
-            _run(Launcher(ClusterDirectory(self.name), timeout_s).up(request))
+            options = UpOptions(size=nodes, slots=slots, allow=kinds)
+            _run_sync(Launcher(ClusterDirectory(self.name), timeout_s).up(options))
         except BaseException as failure:
             self.close()
             if not isinstance(failure, StartFailed):
                 raise
             # Leave out the advice, which is for the command line and for a cluster that still exists.
             error = CliError(failure.message, exit_code=failure.exit_code)
-            for one in failure.failures:
-                if one.log_lines:
-                    error.add_note("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
+            for node_failure in failure.failures:
+                if node_failure.log_lines:
+                    error.add_note(
+                        "\n  ".join((f"last log lines of {node_failure.node}:", *node_failure.log_lines))
+                    )
             raise error from None
 
     def __repr__(self) -> str:
-        state = pluralize(self._size, "node") if self in _open else "deleted"
+        state = pluralize(self._size, "node") if self in _open_clusters else "deleted"
         return f"<LocalCluster {self.name!r}: {state}>"
 
     def __enter__(self) -> Self:
@@ -108,14 +110,14 @@ class LocalCluster:
 
         Does nothing in a fork of the process that created the cluster.
         """
-        if self not in _open or not self._home.is_owner:
+        if self not in _open_clusters or not self._fork_guard.is_owner:
             return
-        _run(Launcher(ClusterDirectory(self.name)).down(purge=True))
+        _run_sync(Launcher(ClusterDirectory(self.name)).down(purge=True))
         # Do this only after `down`. If Ctrl-C interrupts `down`, `_close_all` must call `close` again.
-        _open.discard(self)
+        _open_clusters.discard(self)
 
 
-def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine, and return its result. Ctrl-C cancels it."""
     if (
         not _has_running_loop()
@@ -136,12 +138,12 @@ def _has_running_loop() -> bool:
         return False
 
 
-_open: set[LocalCluster] = set()
+_open_clusters: set[LocalCluster] = set()
 
 
 @atexit.register
 def _close_all() -> None:
-    if any(cluster._home.is_owner for cluster in _open):
+    if any(cluster._fork_guard.is_owner for cluster in _open_clusters):
         wait_at_exit()  # executors that were not shut down may have unfinished calls, which need the cluster
-    for cluster in list(_open):
+    for cluster in list(_open_clusters):
         cluster.close()

@@ -50,10 +50,10 @@ class LaunchStatus(Enum):
 class Backend(Protocol):
     """The machines on which the nodes of one cluster run, for one step of the launcher."""
 
-    async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
+    async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
         """Find out the states of these nodes, for `ClusterDirectory.state`. Return why some are not known.
 
-        With `to_start`, also return why the machines of some cannot start them.
+        With `preflight`, also return why the machines of some cannot start them.
         """
 
     async def launch(
@@ -64,14 +64,14 @@ class Backend(Protocol):
         Nodes that already run are not in the result.
         """
 
-    async def signal(self, names: Sequence[str], number: int) -> list[str]:
+    async def signal(self, names: Sequence[str], signum: int) -> list[str]:
         """Send a signal of STATE_BY_SIGNAL to nodes, and wait for its effect. Return the nodes that have got it."""
 
-    async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
+    async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
         """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran.
 
         Args:
-            with_grace: send SIGTERM, so that tasks get their grace, and a leader transfers its leadership. Otherwise
+            graceful: send SIGTERM, so that tasks get their grace, and a leader transfers its leadership. Otherwise
                 send SIGQUIT, because the whole cluster stops or the nodes were removed.
         """
 
@@ -93,9 +93,9 @@ class LocalBackend:
         self._progress = progress
         self._labels: dict[str, dict[str, str]] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._loading: list[NodeRecord] = []  # workers that were started, and do not listen yet
+        self._starting: list[NodeRecord] = []  # workers that were started, and do not listen yet
 
-    async def look(self, names: Collection[str], *, to_start: bool = False) -> Sequence[StartFailed]:
+    async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
         """See `Backend`. Raises CliError if one of the nodes runs on another machine that has the same files."""
         self._directory.require_local(names)
         return ()
@@ -108,16 +108,16 @@ class LocalBackend:
             self._labels = resource_split.assign_labels(
                 self._directory, record, [node.name for node in nodes]
             )
-        self._loading = [node for node in self._loading if node in nodes and not is_listening(node.port)]
+        self._starting = [node for node in self._starting if node in nodes and not is_listening(node.port)]
         results: dict[str, LaunchStatus | StartFailed] = {}
         for node in nodes:
             try:
                 if node.name in self._processes:
-                    self._check_runs(node.name)
+                    self._check_alive(node.name)
                 elif (process := self._directory.live_process(node.name)) is not None:
                     if is_exiting(process):  # it was just killed, and still has its ports and its lock
                         results[node.name] = LaunchStatus.WAITING
-                elif node.worker and len(self._loading) >= MAX_STARTING_WORKERS:
+                elif node.worker and len(self._starting) >= MAX_STARTING_WORKERS:
                     results[node.name] = LaunchStatus.WAITING
                 else:
                     self._spawn(record, node, moved)
@@ -134,12 +134,12 @@ class LocalBackend:
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
         labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
-        run = spawn.raftd()[
+        command = spawn.raftd()[
             "run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved
         ]
         environment = spawn.build_environment(directory.marker(record, name))
         try:
-            process = spawn.spawn(run, directory.join_file(node), directory.node(name), environment)
+            process = spawn.spawn(command, directory.join_file(node), directory.node(name), environment)
             self._processes[name] = process
             if (identity := identify(process.pid)) is not None:
                 directory.write_process(name, identity)
@@ -149,43 +149,43 @@ class LocalBackend:
                 self._processes[name].wait()
             raise start_errors.spawn_error(name, error) from error
         if node.worker:
-            self._loading.append(node)
+            self._starting.append(node)
 
-    def _check_runs(self, name: str) -> None:
+    def _check_alive(self, name: str) -> None:
         """Raise StartFailed if the process that was started for a node has ended."""
         code = self._processes[name].poll()
         # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
         if code is not None and self._directory.live_process(name) is None:
             raise start_errors.early_exit_error(self._directory, name, code)
 
-    async def signal(self, names: Sequence[str], number: int) -> list[str]:
+    async def signal(self, names: Sequence[str], signum: int) -> list[str]:
         """See `Backend`."""
         running = {name: self._directory.live_process(name) for name in names}
         changed = {
-            name: process for name, process in running.items() if process and send_signal(process, number)
+            name: process for name, process in running.items() if process and send_signal(process, signum)
         }
-        await _until_state(changed.values(), STATE_BY_SIGNAL[number], SIGNAL_TIMEOUT_S)
+        await _wait_for_state(changed.values(), STATE_BY_SIGNAL[signum], SIGNAL_TIMEOUT_S)
         return list(changed)
 
-    async def stop(self, names: Collection[str], *, with_grace: bool) -> list[str]:
+    async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
         """See `Backend`."""
         directory, record = self._directory, self._record
-        ending = {name: process for name in names if (process := directory.live_process(name)) is not None}
-        others = [
-            name for name in directory.processes() if name not in ending and directory.live_process(name)
+        targets = {name: process for name in names if (process := directory.live_process(name)) is not None}
+        survivors = [
+            name for name in directory.processes() if name not in targets and directory.live_process(name)
         ]
-        if ending:
-            self._progress(f"stopping {', '.join(ending)}")
-        for process in ending.values():
-            send_signal(process, signal.SIGTERM if with_grace else signal.SIGQUIT)
+        if targets:
+            self._progress(f"stopping {', '.join(targets)}")
+        for process in targets.values():
+            send_signal(process, signal.SIGTERM if graceful else signal.SIGQUIT)
             send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
-        await _kill_after(ending.values(), NODE_STOP_S if with_grace else STOP_GRACE_S)
-        for name in ending:
+        await _kill_after(targets.values(), NODE_STOP_S if graceful else STOP_GRACE_S)
+        for name in targets:
             directory.remove_pid_file(name)
         if record is not None:
-            marks = [directory.marker(record, name) for name in record.names if name not in others]
+            marks = [directory.marker(record, name) for name in record.names if name not in survivors]
             await _kill_after(find_by_marker(MARKER_VARIABLE, marks), ORPHAN_GRACE_S)
-        return list(ending)
+        return list(targets)
 
     async def delete(self, names: Collection[str]) -> None:
         """See `Backend`. There are none."""
@@ -197,22 +197,22 @@ class LocalBackend:
                 process.returncode = 0  # the node continues alone; otherwise Popen would warn about that
 
 
-async def _until_state(
-    processes: Collection[ProcessIdentity], wanted: ProcessState, timeout_s: float
+async def _wait_for_state(
+    processes: Collection[ProcessIdentity], state: ProcessState, timeout_s: float
 ) -> None:
     """Wait until each process is in this state or has ended, but at most `timeout_s`."""
 
-    async def lacks() -> str:
-        left = [one for one in wait_for_exit(processes, 0) if get_state(one) is not wanted]
-        return f"{len(left)} processes are left" if left else ""
+    async def poll() -> str:
+        remaining = [process for process in wait_for_exit(processes, 0) if get_state(process) is not state]
+        return f"{len(remaining)} processes are left" if remaining else ""
 
     with suppress(WaitTimedOut):
-        await Poller(timeout_s).until(lacks)
+        await Poller(timeout_s).until(poll)
 
 
 async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
     """Wait until these processes have ended. Kill those that still run after `grace_s`."""
-    await _until_state(processes, ProcessState.GONE, grace_s)
+    await _wait_for_state(processes, ProcessState.GONE, grace_s)
     for process in processes:
         send_signal(process, signal.SIGKILL)
-    await _until_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
+    await _wait_for_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)

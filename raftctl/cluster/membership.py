@@ -30,13 +30,13 @@ SLOW_PROBE_TIMEOUT_S = 10.0
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-async def resolve_node(client: AsyncClient, word: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
+async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
     """Return the name of the leader for the word ``leader``, and any other word unchanged.
 
     This does not wait for an election. If no node leads now, it raises the error that says why (exit code 4).
     """
-    if word != LEADER:
-        return word
+    if selector != LEADER:
+        return selector
     leader = find_leader((await client.admin.node_infos(timeout_s=timeout_s)).values())
     if leader is not None:
         return leader.name
@@ -47,16 +47,16 @@ async def resolve_node(client: AsyncClient, word: str, timeout_s: float = PROBE_
 
 
 async def resolve_nodes(
-    client: AsyncClient, words: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
+    client: AsyncClient, selectors: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
 ) -> list[str]:
     """Return the names that these words mean, each once. A word may be a list with commas, such as ``leader,n2``.
 
     Raises:
         UsageError: a word is empty, usually because a shell variable is not set. ``heal ""`` must not heal all nodes.
     """
-    if any(not word.strip(",") for word in words):
+    if any(not selector.strip(",") for selector in selectors):
         raise UsageError("the name of a node is empty", "n1, n2 or leader")
-    parts = dict.fromkeys(part for word in words for part in word.split(",") if part)
+    parts = dict.fromkeys(part for selector in selectors for part in selector.split(",") if part)
     return list(dict.fromkeys([await resolve_node(client, part, timeout_s) for part in parts]))
 
 
@@ -78,10 +78,10 @@ async def check_member(client: AsyncClient, members: Membership, name: str) -> N
     """Raise CliError if this name is that of a worker (exit code 6), or of no node (exit code 3)."""
     if members.member(name) is not None:
         return
-    one_of = f"one of: {', '.join(member.name for member in members.members)}, leader"
+    hint = f"one of: {', '.join(member.name for member in members.members)}, leader"
     if await is_worker(client, name):
-        raise CliError(f"{name} is a worker, not a member: it has no log", one_of, ExitCode.REJECTED)
-    raise CliError(f"there is no member {name!r}", one_of, ExitCode.NOT_FOUND)
+        raise CliError(f"{name} is a worker, not a member: it has no log", hint, ExitCode.REJECTED)
+    raise CliError(f"there is no member {name!r}", hint, ExitCode.NOT_FOUND)
 
 
 def check_name_is_free(members: Membership, name: str) -> None:
@@ -112,14 +112,14 @@ class AddResult(Record):
 
 async def add_member(
     client: AsyncClient,
-    wait: Poller,
+    poller: Poller,
     name: str,
     address: str,
     *,
     learner: bool = False,
     old: str = "",
     force: bool = False,
-    is_own: bool = False,
+    managed: bool = False,
 ) -> AddResult:
     """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
 
@@ -127,34 +127,36 @@ async def add_member(
         learner: whether the node stays a learner.
         old: a member to remove when the new node becomes a voter. It may be stopped afterwards.
         force: remove `old` even if its blobs have too few verified copies elsewhere.
-        is_own: the caller has created the node for this change. So if it is a member, an earlier call has added it.
+        managed: the caller has created the node for this change. So if it is a member, an earlier call has added it.
 
     Raises:
         AddRejected: the cluster has refused the node. After any other error, the node may be a member.
     """
     before, index = await client.admin.members(), None
-    if (known := before.member(name)) is not None:
-        stays = (other := before.member(old)) is not None and not other.leaving
-        if stays and known.replaces != old and not is_own:
-            advice = f"choose another name; if {name} is the new node: raftctl node remove {old}"
-            raise CliError(f"there is already a member {name}", advice, ExitCode.REJECTED)
-        store_id = known.store_id
+    if (member := before.member(name)) is not None:
+        old_stays = (old_member := before.member(old)) is not None and not old_member.leaving
+        if old_stays and member.replaces != old and not managed:
+            hint = f"choose another name; if {name} is the new node: raftctl node remove {old}"
+            raise CliError(f"there is already a member {name}", hint, ExitCode.REJECTED)
+        store_id = member.store_id
     else:
-        store_id = (await _until_answers(client, wait, name, address)).store_id
-        wait.progress(f"adding {name}")
+        store_id = (await _wait_for_node(client, poller, name, address)).store_id
+        poller.progress(f"adding {name}")
         try:
             index = await client.admin.add_member(
-                name, store_id, address, learner=learner, replaces=old, timeout_s=wait.remaining_s
+                name, store_id, address, learner=learner, replaces=old, timeout_s=poller.remaining_s
             )
         except errors.OutcomeUnknown:
             raise
         except errors.RaftdError as error:
             raise AddRejected(error.message, error.try_, error.exit_code) from error
 
-    goal = 0  # when the new node has applied this entry, it knows the members, and can fetch blobs from them
+    target_index = (
+        0  # when the new node has applied this entry, it knows the members, and can fetch blobs from them
+    )
 
-    async def lacks(members: Membership) -> str:
-        nonlocal goal
+    async def poll(members: Membership) -> str:
+        nonlocal target_index
         # This also tells the client the new address. It needs that if the new node replaces the only member.
         infos, _ = await client.admin.ask_all_nodes()
         if members.member(name) is None:
@@ -162,77 +164,87 @@ async def add_member(
         if (info := infos.get(name)) is None:
             return f"{name} does not answer"
         if not learner and (reason := explain_non_voter(members, name)):
-            leader, new = find_leader(infos.values()), members.member(name)
-            if new and new.replaces and leader and info.last_applied >= (goal := goal or leader.last_applied):
-                return await _prepare_replacement(client, wait, new.replaces, name, force=force) or reason
+            leader, new_member = find_leader(infos.values()), members.member(name)
+            if (
+                new_member
+                and new_member.replaces
+                and leader
+                and info.last_applied >= (target_index := target_index or leader.last_applied)
+            ):
+                return (
+                    await _prepare_replacement(client, poller, new_member.replaces, name, force=force)
+                    or reason
+                )
             return describe_catch_up(leader, name) or reason
         if info.last_applied < (index or 0):
             return f"{name} has applied {info.last_applied} of {index} log entries"
         return "" if info.slots_ready else f"{name} is still starting slots"
 
-    members = await _until_members(client, wait, lacks)
+    members = await _poll_members(client, poller, poll)
     if members.member(old) is not None:  # it was the only voter, so no other one could have its blobs
-        return AddResult(store_id, index, await remove_member(client, wait, old, force=force))
-    return AddResult(store_id, index, await _until_removed(client, wait, old) if old else members)
+        return AddResult(store_id, index, await remove_member(client, poller, old, force=force))
+    return AddResult(store_id, index, await _wait_for_removal(client, poller, old) if old else members)
 
 
-async def _prepare_replacement(client: AsyncClient, wait: Poller, old: str, new: str, *, force: bool) -> str:
+async def _prepare_replacement(
+    client: AsyncClient, poller: Poller, old: str, new: str, *, force: bool
+) -> str:
     """Return what the leader does before it replaces a member by a learner. Raise its refusal, or override it."""
     try:
         if not force:
-            return (await _check_departure(client, wait, old, new))[0]
-        await client.admin.promote_member(new, force=True, timeout_s=wait.remaining_s)
+            return (await _poll_decommission(client, poller, old, new))[0]
+        await client.admin.promote_member(new, force=True, timeout_s=poller.remaining_s)
     except errors.InvalidChange as error:
-        if (known := (await client.admin.members()).member(new)) is None or not known.voter:
+        if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
             raise CliError(problem, error.try_, error.exit_code) from error
     return ""
 
 
-async def _until_answers(client: AsyncClient, wait: Poller, name: str, address: str) -> NodeInfo:
-    answers: list[NodeInfo] = []
+async def _wait_for_node(client: AsyncClient, poller: Poller, name: str, address: str) -> NodeInfo:
+    infos: list[NodeInfo] = []
 
-    async def lacks() -> str:
+    async def poll() -> str:
         try:
-            answers.append(await client.admin.node_info(address, timeout_s=PROBE_TIMEOUT_S))
+            infos.append(await client.admin.node_info(address, timeout_s=PROBE_TIMEOUT_S))
         except errors.Unavailable as error:
             return f"{name} has not started: {error.message}"
         return ""
 
-    await wait.until(lacks)
+    await poller.until(poll)
     # The client has checked the certificate, so this node belongs to the same cluster, and is not a worker.
-    if answers[0].name != name:
-        problem = f"the node {answers[0].name} runs at {address}, not a new member {name}"
+    if infos[0].name != name:
+        problem = f"the node {infos[0].name} runs at {address}, not a new member {name}"
         raise CliError(problem, "choose another address: --at HOST:PORT", ExitCode.REJECTED)
-    return answers[0]
+    return infos[0]
 
 
-async def wait_for_worker(client: AsyncClient, wait: Poller, name: str) -> NodeInfo:
+async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> NodeInfo:
     """Wait until a new worker can run tasks, and return its answer. A worker registers by itself."""
-    answers: list[NodeInfo] = []
+    infos: list[NodeInfo] = []
 
-    async def lacks() -> str:
+    async def poll() -> str:
         try:
-            answers.append(await client.admin.node_info(name, timeout_s=PROBE_TIMEOUT_S))
+            infos.append(await client.admin.node_info(name, timeout_s=PROBE_TIMEOUT_S))
         except errors.NodeNotFound:
             return f"{name} has not registered"
-        return "" if answers[-1].slots_ready else f"{name} is still starting slots"
+        return "" if infos[-1].slots_ready else f"{name} is still starting slots"
 
-    await wait.until(lacks)
-    return answers[-1]
+    await poller.until(poll)
+    return infos[-1]
 
 
-async def promote_member(client: AsyncClient, wait: Poller, name: str) -> Membership:
+async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Membership:
     """Make a learner a voter when it has caught up, and wait until it votes. Return all members afterwards."""
 
-    async def lacks(members: Membership) -> str:
+    async def poll(members: Membership) -> str:
         return explain_non_voter(members, name)
 
-    known = (await client.admin.members()).member(name)
-    if known is None or not known.voter:
-        wait.progress(f"waiting until {name} has caught up")
-        await client.admin.promote_member(name, timeout_s=wait.remaining_s)
-    return await _until_members(client, wait, lacks)
+    member = (await client.admin.members()).member(name)
+    if member is None or not member.voter:
+        poller.progress(f"waiting until {name} has caught up")
+        await client.admin.promote_member(name, timeout_s=poller.remaining_s)
+    return await _poll_members(client, poller, poll)
 
 
 def explain_non_voter(members: Membership, name: str) -> str:
@@ -247,7 +259,7 @@ def explain_non_voter(members: Membership, name: str) -> str:
 
 def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
     """Return how much of the log a learner has, as text for the user; empty if no leader knows the learner."""
-    if leader is None or (peer := next((one for one in leader.peers if one.name == name), None)) is None:
+    if leader is None or (peer := next((p for p in leader.peers if p.name == name), None)) is None:
         return ""
     if peer.pending_snapshot is not None:
         return f"{name} receives a snapshot of the log up to entry {peer.pending_snapshot}"
@@ -259,11 +271,11 @@ def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
 
 async def remove_member(
     client: AsyncClient,
-    wait: Poller,
+    poller: Poller,
     name: str,
     *,
     force: bool = False,
-    wake: Callable[[str], str] = local_start_hint,
+    start_hint: Callable[[str], str] = local_start_hint,
 ) -> Membership:
     """Remove a member, and wait until it may be stopped. Return the remaining members.
 
@@ -275,14 +287,14 @@ async def remove_member(
     if members.member(name) is not None:
         if members.leads and not force:  # without a leader, the request fails and says why
             infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_PROBE_TIMEOUT_S)
-            check_quorum_without(name, members, infos, wake)
-            await decommission(client, wait, name)
-        wait.progress(f"removing {name}")
+            check_quorum_without(name, members, infos, start_hint)
+            await decommission(client, poller, name)
+        poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
-            await client.admin.remove_member(name, force=force, timeout_s=wait.remaining_s)
+            await client.admin.remove_member(name, force=force, timeout_s=poller.remaining_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
-    return await _until_removed(client, wait, name, force=force)
+    return await _wait_for_removal(client, poller, name, force=force)
 
 
 class ReplicaDeficit(Record):
@@ -292,55 +304,59 @@ class ReplicaDeficit(Record):
     output_count: int | None = None
 
 
-async def decommission(client: AsyncClient, wait: Poller, name: str, successor: str = "") -> ReplicaDeficit:
+async def decommission(client: AsyncClient, poller: Poller, name: str, successor: str = "") -> ReplicaDeficit:
     """Wait until the other voters have the blobs and the output of a node. Return what still lacks copies.
 
     Raises:
         InvalidChange: it is still a member, and must not be removed.
     """
-    lacking = ReplicaDeficit()
+    deficit = ReplicaDeficit()
 
-    async def lacks() -> str:
-        nonlocal lacking
-        missing, lacking = await _check_departure(client, wait, name, successor)
-        return missing
+    async def poll() -> str:
+        nonlocal deficit
+        progress, deficit = await _poll_decommission(client, poller, name, successor)
+        return progress
 
-    await wait.until(lacks)
-    return lacking
+    await poller.until(poll)
+    return deficit
 
 
-async def _check_departure(
-    client: AsyncClient, wait: Poller, name: str, successor: str
+async def _poll_decommission(
+    client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return what the check still does (empty if it is done), and what lacks copies."""
-    is_done, count, output_count = await client.admin.check_departure(name, successor)
-    lacking = ReplicaDeficit(count, output_count)
+    is_done, blob_count, output_count = await client.admin.check_departure(name, successor)
+    deficit = ReplicaDeficit(blob_count, output_count)
     if is_done:
-        return "", lacking
-    wait.restart()  # the leader ends the check if the transfers make no progress
-    return f"verifying and copying the data of {name}" + f": {count} blobs left" * bool(count), lacking
+        return "", deficit
+    poller.restart()  # the leader ends the check if the transfers make no progress
+    return f"verifying and copying the data of {name}" + f": {blob_count} blobs left" * bool(
+        blob_count
+    ), deficit
 
 
 def check_quorum_without(
-    name: str, members: Membership, answering: Collection[str], wake: Callable[[str], str]
+    name: str, members: Membership, reachable: Collection[str], start_hint: Callable[[str], str]
 ) -> None:
     """Raise CliError if the cluster would have no quorum without this voter. Then it could not add members any more."""
-    others = [voter.name for voter in members.voters if voter.name != name]
-    down = [other for other in others if other not in answering]
-    up_count = len(others) - len(down)
-    if down and up_count <= len(others) // 2 and members.member(name) in members.voters:
+    voters = [voter.name for voter in members.voters if voter.name != name]
+    down = [other for other in voters if other not in reachable]
+    up_count = len(voters) - len(down)
+    if down and up_count <= len(voters) // 2 and members.member(name) in members.voters:
         raise CliError(
-            f"removing {name} would lose the quorum: {up_count} of {len(others)} other voters are up",
-            f"{wake(down[0])}, or remove {down[0]} first; or --force",
+            f"removing {name} would lose the quorum: {up_count} of {len(voters)} other voters are up",
+            f"{start_hint(down[0])}, or remove {down[0]} first; or --force",
             ExitCode.REJECTED,
         )
 
 
-async def _until_removed(client: AsyncClient, wait: Poller, name: str, *, force: bool = False) -> Membership:
+async def _wait_for_removal(
+    client: AsyncClient, poller: Poller, name: str, *, force: bool = False
+) -> Membership:
     """Wait until a removed member may be stopped. Return the remaining members."""
     index = 0  # nodes that have applied this log entry have applied the removal; 0: not known yet
 
-    async def lacks(members: Membership) -> str:
+    async def poll(members: Membership) -> str:
         nonlocal index
         if members.member(name) is not None:
             return f"{name} is still a member" + ("" if members.leads else ", and there is no leader")
@@ -354,7 +370,7 @@ async def _until_removed(client: AsyncClient, wait: Poller, name: str, *, force:
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
         return explain_pending_removal(name, members, has_applied, force=force)
 
-    return await _until_members(client, wait, lacks, needs_leader=not force)
+    return await _poll_members(client, poller, poll, needs_leader=not force)
 
 
 def explain_pending_removal(
@@ -370,34 +386,34 @@ def explain_pending_removal(
         force: do not wait for a majority, because too many voters may be down for good. One voter is enough: if the
             others start again, they can elect it. If no voter answers, do not wait at all.
     """
-    answers = [has_applied[voter.name] for voter in members.voters if voter.name in has_applied]
+    applied = [has_applied[voter.name] for voter in members.voters if voter.name in has_applied]
     if force:
-        is_known = any(answers) or not answers
-        return "" if is_known else f"none of the voters that answer has applied the removal of {name}"
-    if sum(answers) > len(members.voters) // 2:
+        is_applied = any(applied) or not applied
+        return "" if is_applied else f"none of the voters that answer has applied the removal of {name}"
+    if sum(applied) > len(members.voters) // 2:
         return ""
-    return f"{sum(answers)} of {len(members.voters)} voters have applied the removal of {name}"
+    return f"{sum(applied)} of {len(members.voters)} voters have applied the removal of {name}"
 
 
-async def wait_for_name_release(client: AsyncClient, wait: Poller, name: str) -> None:
+async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) -> None:
     """Wait until the name of a removed member is free: until its lease, and those of its tasks, have ended."""
 
-    async def lacks() -> str:
+    async def poll() -> str:
         nodes = (await client.status(recent_count=0)).nodes
         is_listed = any(node.name == name for node in nodes)
         return f"{name} is removed, but its tasks may still run until their leases end" if is_listed else ""
 
-    await wait.until(lacks, interval_s=0.25)
+    await poller.until(poll, interval_s=0.25)
 
 
-async def remove_worker(client: AsyncClient, wait: Poller, name: str, *, is_dead: bool) -> None:
+async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_dead: bool) -> None:
     """Delete the record of a stopped worker. The cluster refuses this until the worker's lease has expired.
 
     Args:
         is_dead: whether its tasks have certainly ended. Otherwise, also wait until their leases have expired.
     """
 
-    async def lacks() -> str:
+    async def poll() -> str:
         try:
             with suppress(errors.NodeNotFound):  # the record is deleted already
                 if is_dead:
@@ -407,23 +423,23 @@ async def remove_worker(client: AsyncClient, wait: Poller, name: str, *, is_dead
             return f"{name} does not run, but the cluster still lists it: {error.message}"
         return ""
 
-    await wait.until(lacks)
+    await poller.until(poll)
 
 
-async def _until_members(
+async def _poll_members(
     client: AsyncClient,
-    wait: Poller,
-    lacks: Callable[[Membership], Awaitable[str]],
+    poller: Poller,
+    condition: Callable[[Membership], Awaitable[str]],
     *,
     needs_leader: bool = True,
 ) -> Membership:
-    """Wait until `lacks` accepts the members, and return them. With `needs_leader`, only a leader's answer counts."""
+    """Wait until `condition` accepts the members, and return them. With `needs_leader`, only a leader's answer counts."""
     members = Membership(())
 
-    async def look() -> str:
+    async def poll() -> str:
         nonlocal members
         members = await client.admin.members(timeout_s=PROBE_TIMEOUT_S)
-        return await lacks(members) if members.leads or not needs_leader else "there is no leader"
+        return await condition(members) if members.leads or not needs_leader else "there is no leader"
 
-    await wait.until(look)
+    await poller.until(poll)
     return members

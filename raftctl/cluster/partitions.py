@@ -25,18 +25,18 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]
         UsageError: a node is in two groups, or all nodes are in one.
     """
     example = "raftctl partition n1,n2 n3,n4,n5"
-    placed = [name for group in groups for name in group]
-    if twice := sorted({name for name in placed if placed.count(name) > 1}):
-        raise UsageError(f"{', '.join(twice)} cannot be in two groups", example)
-    cuts = _between([*groups, [name for name in names if name not in placed]])
+    grouped = [name for group in groups for name in group]
+    if duplicates := sorted({name for name in grouped if grouped.count(name) > 1}):
+        raise UsageError(f"{', '.join(duplicates)} cannot be in two groups", example)
+    cuts = _cuts_between([*groups, [name for name in names if name not in grouped]])
     if not cuts:
         raise UsageError("all nodes are in one group, so there is nothing to cut", example)
     return cuts
 
 
-def isolate(chosen: Collection[str], names: Sequence[str]) -> set[Cut]:
+def isolate(targets: Collection[str], names: Sequence[str]) -> set[Cut]:
     """Return the cuts that isolate each of the chosen nodes from all other nodes of `names`."""
-    return {pair for pair in permutations(names, 2) if pair[0] in chosen or pair[1] in chosen}
+    return {pair for pair in permutations(names, 2) if pair[0] in targets or pair[1] in targets}
 
 
 def update_cuts(
@@ -51,9 +51,9 @@ def update_cuts(
         clear: remove all earlier cuts first. This also replaces a damaged file.
     """
     with lock_cluster(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.partitions_file)):
-        kept = frozenset() if clear else directory.read_partitions().difference(remove)
+        existing = frozenset() if clear else directory.read_partitions().difference(remove)
         names = set(directory.require().names)
-        cuts = sorted(pair for pair in kept.union(add) if names.issuperset(pair))
+        cuts = sorted(pair for pair in existing.union(add) if names.issuperset(pair))
         if cuts:
             replace_file(directory.partitions_file, json.dumps(cuts) + "\n")
         else:
@@ -62,9 +62,9 @@ def update_cuts(
 
 def find_exact_groups(cuts: Iterable[Cut], names: Sequence[str]) -> list[list[str]] | None:
     """Return the groups that ``partition`` would need to make exactly these cuts; None if it cannot make them."""
-    found = set(cuts)
-    groups = connected_components(found, names)
-    return groups if _between(groups) == found else None
+    cut_set = set(cuts)
+    groups = connected_components(cut_set, names)
+    return groups if _cuts_between(groups) == cut_set else None
 
 
 def format_cuts(cuts: Iterable[Cut], names: Sequence[str]) -> str:
@@ -73,36 +73,38 @@ def format_cuts(cuts: Iterable[Cut], names: Sequence[str]) -> str:
     ``n1 n2 | n3 n4 n5`` are groups that cannot reach each other. ``n1 -> n2`` means that only messages from n1 to n2
     are dropped.
     """
-    found = set(cuts)
-    groups = connected_components(found, names)
-    words = [" | ".join(" ".join(group) for group in groups)] if len(groups) > 1 else []
-    for sender, receiver in sorted(found - _between(groups)):
-        if (receiver, sender) not in found:
-            words.append(f"{sender} -> {receiver}")
+    cut_set = set(cuts)
+    groups = connected_components(cut_set, names)
+    parts = [" | ".join(" ".join(group) for group in groups)] if len(groups) > 1 else []
+    for sender, receiver in sorted(cut_set - _cuts_between(groups)):
+        if (receiver, sender) not in cut_set:
+            parts.append(f"{sender} -> {receiver}")
         elif sender < receiver:
-            words.append(f"{sender} <-> {receiver}")
-    return ", ".join(words)
+            parts.append(f"{sender} <-> {receiver}")
+    return ", ".join(parts)
 
 
 def connected_components(cuts: set[Cut], names: Sequence[str]) -> list[list[str]]:
     """Return the groups of nodes between which the cuts drop all messages."""
-    left, groups = list(names), []
-    while left:
-        group = [left.pop(0)]
+    unvisited, groups = list(names), []
+    while unvisited:
+        group = [unvisited.pop(0)]
         for member in group:  # the loop also reaches the nodes that it adds to `group`
-            near = [name for name in left if (member, name) not in cuts or (name, member) not in cuts]
-            group += near
-            left = [name for name in left if name not in near]
+            neighbours = [
+                name for name in unvisited if (member, name) not in cuts or (name, member) not in cuts
+            ]
+            group += neighbours
+            unvisited = [name for name in unvisited if name not in neighbours]
         groups.append(sorted(group, key=list(names).index))
     return groups
 
 
-def _between(groups: Sequence[Sequence[str]]) -> set[Cut]:
+def _cuts_between(groups: Sequence[Sequence[str]]) -> set[Cut]:
     """Return every pair of nodes in different groups, in both directions."""
-    return {pair for one, other in permutations(groups, 2) for pair in product(one, other)}
+    return {pair for senders, receivers in permutations(groups, 2) for pair in product(senders, receivers)}
 
 
 def find_isolated(cuts: Iterable[Cut], names: Sequence[str]) -> list[str]:
     """Return the nodes that are cut off from all other nodes. One cut direction is enough."""
-    cut = {frozenset(pair) for pair in cuts}
-    return [name for name in names if all({name, other} in cut for other in names if other != name)]
+    links = {frozenset(pair) for pair in cuts}
+    return [name for name in names if all({name, peer} in links for peer in names if peer != name)]

@@ -45,7 +45,7 @@ def reserve_ports(count: int, timeout_s: float) -> Iterator[tuple[int, ...]]:
     ports. Wait for that command for at most `timeout_s` seconds.
     """
     with lock_cluster(".ports", timeout_s, "the list of ports"):
-        yield find_free_ports(count, _ports_of_clusters())
+        yield find_free_ports(count, _find_reserved_ports())
 
 
 def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ...]:
@@ -53,25 +53,25 @@ def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ..
 
     Another program may still take one of them.
     """
-    with ExitStack() as held:
-        found: list[int] = []
+    with ExitStack() as stack:
+        ports: list[int] = []
         candidates = _candidates()
-        while len(found) < count:
+        while len(ports) < count:
             if (candidate := next(candidates, None)) is None:
                 raise CliError(f"{HOST} has not enough free ports", "stop some programs or local clusters")
-            first = held.enter_context(socket.socket())
-            if not _bind(first, candidate):
-                first.close()
+            sock = stack.enter_context(socket.socket())
+            if not _try_bind(sock, candidate):
+                sock.close()
                 continue
-            port, *others = node_ports(first.getsockname()[1])
-            if {port, *others} & {*reserved}:
+            port, *extra_ports = node_ports(sock.getsockname()[1])
+            if {port, *extra_ports} & {*reserved}:
                 continue
-            if all(_bind(held.enter_context(socket.socket()), other) for other in others):
-                found.append(port)
-        return tuple(found)
+            if all(_try_bind(stack.enter_context(socket.socket()), extra) for extra in extra_ports):
+                ports.append(port)
+        return tuple(ports)
 
 
-def _bind(socket_: socket.socket, port: int) -> bool:
+def _try_bind(sock: socket.socket, port: int) -> bool:
     """Bind a socket to a loopback port. Return False if this port is not free, but others may be.
 
     Raises:
@@ -80,7 +80,7 @@ def _bind(socket_: socket.socket, port: int) -> bool:
     if port > MAX_PORT:
         return False
     try:
-        socket_.bind((HOST, port))
+        sock.bind((HOST, port))
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             return False
@@ -93,12 +93,12 @@ def _bind(socket_: socket.socket, port: int) -> bool:
 
 def find_port_conflict(port: int) -> int | None:
     """Return which port of a node is used by another socket, to listen or for an outgoing connection; None if none."""
-    for one in node_ports(port):
+    for candidate in node_ports(port):
         with socket.socket() as probe:
             # Servers set this option too. Without it, a closed connection in TIME_WAIT would count as using the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if not _bind(probe, one):
-                return one
+            if not _try_bind(probe, candidate):
+                return candidate
     return None
 
 
@@ -113,13 +113,13 @@ def is_listening(port: int, host: str = HOST) -> bool:
 
 def _candidates() -> Iterator[int]:
     """Yield ports in random order, and then 0 a number of times, which lets the system choose a port."""
-    outside = list({*PORTS}.difference(_outgoing()))
-    random.shuffle(outside)
-    yield from outside
+    ports = list({*PORTS}.difference(_read_ephemeral_range()))
+    random.shuffle(ports)
+    yield from ports
     yield from itertools.repeat(0, FALLBACK_ATTEMPTS)
 
 
-def _outgoing() -> range:
+def _read_ephemeral_range() -> range:
     try:
         first, last = EPHEMERAL_RANGE_FILE.read_text(encoding="ascii").split()
     except OSError:
@@ -127,14 +127,14 @@ def _outgoing() -> range:
     return range(int(first), int(last) + 1)
 
 
-def _ports_of_clusters() -> set[int]:
+def _find_reserved_ports() -> set[int]:
     """Return all ports of the local clusters of this user, also of stopped ones."""
-    found: set[int] = set()
+    ports: set[int] = set()
     for name in cluster_names():
         try:
             record = ClusterDirectory(name).read()
         except CorruptState:
             continue
         if record is not None:
-            found |= {port for node in record.nodes for port in node_ports(node.port)}
-    return found
+            ports |= {port for node in record.nodes for port in node_ports(node.port)}
+    return ports

@@ -14,7 +14,7 @@ from raftctl.discovery.cluster_record import NodeRecord
 from raftd.errors import RaftdError
 from raftd.security.join_file import WORKER
 
-ANSWER_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
 UNREACHABLE = "does not answer"
 NOT_STARTED = "is not started yet"
@@ -25,21 +25,21 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
     """Ask nodes for their state, all at the same time. Return the answers by name."""
     infos = {}
 
-    async def ask(node: NodeRecord) -> None:
+    async def probe(node: NodeRecord) -> None:
         # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
-        if not await _listens(node):
+        if not await _is_port_open(node):
             return
         with suppress(RaftdError):  # the node is missing in the result
             info = await client.admin.node_info(
-                node.name if node.worker else node.address, timeout_s=ANSWER_S
+                node.name if node.worker else node.address, timeout_s=PROBE_TIMEOUT_S
             )
             infos[info.name] = info
 
-    await asyncio.gather(*map(ask, nodes))
+    await asyncio.gather(*map(probe, nodes))
     return infos
 
 
-async def _listens(node: NodeRecord) -> bool:
+async def _is_port_open(node: NodeRecord) -> bool:
     """Return whether the port of a node is open. That of a worker on a host is not known, and counts as open."""
     if not node.ssh:
         return is_listening(node.port)
@@ -54,18 +54,18 @@ async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord]) -> 
     return [node.name for node in nodes if node.name not in serving]
 
 
-async def wait_for_repairs(look: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
+async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
     """Return a view for a check. Wait briefly if blobs have too few copies, which is normal after ``node add``."""
-    view = await look()
+    view = await fetch_view()
 
-    async def lacks() -> str:
+    async def poll() -> str:
         nonlocal view
-        view = await look()
+        view = await fetch_view()
         return view.lacking_blobs if view.status.blobs_with_too_few_copies else ""
 
     if view.status.blobs_with_too_few_copies and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs
-            await Poller(REPAIR_TIMEOUT_S).until(lacks, interval_s=REPAIR_TIMEOUT_S / 20)
+            await Poller(REPAIR_TIMEOUT_S).until(poll, interval_s=REPAIR_TIMEOUT_S / 20)
     return view
 
 
@@ -87,17 +87,18 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
     return "" if info.slots_ready else "is still starting slots"
 
 
-def format_reasons(missing: Mapping[str, str]) -> str:
+def format_reasons(reasons: Mapping[str, str]) -> str:
     """Return what nodes lack as a sentence, such as ``n1, n2 do not answer; n3 knows no leader``."""
-    by_lack: dict[str, list[str]] = {}
-    for name, lack in missing.items():
-        by_lack.setdefault(lack, []).append(name)
+    groups: dict[str, list[str]] = {}
+    for name, reason in reasons.items():
+        groups.setdefault(reason, []).append(name)
     return "; ".join(
-        f"{', '.join(names)} {lack if len(names) == 1 else _plural(lack)}" for lack, names in by_lack.items()
+        f"{', '.join(names)} {reason if len(names) == 1 else _pluralize(reason)}"
+        for reason, names in groups.items()
     )
 
 
-def _plural(lack: str) -> str:
+def _pluralize(reason: str) -> str:
     """Return the plural of a verb and its object: "do not answer" for "does not answer"."""
-    verb, _, rest = lack.partition(" ")
+    verb, _, rest = reason.partition(" ")
     return f"{_PLURALS[verb]} {rest}"

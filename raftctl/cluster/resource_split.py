@@ -46,47 +46,49 @@ def assign_labels(
         RaftdError: the settings file has invalid labels.
     """
     # Pass on the labels of the settings file, because `--label` replaces all of them.
-    given = read_labels(directory.config_file) if record.options.config is not None else {}
+    configured = read_labels(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.live_process(name) is None}
-    before = None if down == set(record.names) else _read(directory)
-    shares = split_resources(
-        before or ResourceSplit(_whole(given, directory, record), {}), record, down, starting
+    previous = None if down == set(record.names) else _read_split(directory)
+    split = split_resources(
+        previous or ResourceSplit(_detect_total(configured, directory, record), {}), record, down, starting
     )
-    if shares != before:
-        write_json(directory.resource_split_file, shares)
+    if split != previous:
+        write_json(directory.resource_split_file, split)
     return {
-        name: given | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)}
-        for name, share in shares.nodes.items()
+        name: configured | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)}
+        for name, share in split.nodes.items()
     }
 
 
 def split_resources(
-    before: ResourceSplit, record: ClusterRecord, down: Collection[str], starting: Collection[str]
+    previous: ResourceSplit, record: ClusterRecord, down: Collection[str], starting: Collection[str]
 ) -> ResourceSplit:
     """Divide what the other nodes do not have among those that start, and those that have never had a share."""
     replaced = {node.replaces for node in record.nodes}
-    shares, takers = {}, []
+    shares, recipients = {}, []
     for node in record.nodes:
         name, shares[node.name] = node.name, Share()
         is_free = name in down and (name in starting or name in replaced)
-        if name in before.nodes and not is_free:
-            shares[name] = before.nodes[name]
+        if name in previous.nodes and not is_free:
+            shares[name] = previous.nodes[name]
         elif record.slot_count(node) and name not in replaced:
-            takers.append(name)
-    memory_mib = before.whole.memory_mib - sum(share.memory_mib for share in shares.values())
-    gpus = tuple(gpu for gpu in before.whole.gpus if all(gpu not in share.gpus for share in shares.values()))
-    for position, name in enumerate(takers):
-        shares[name] = Share(memory_mib // len(takers), gpus[position :: len(takers)])
-    return ResourceSplit(before.whole, shares)
+            recipients.append(name)
+    memory_mib = previous.whole.memory_mib - sum(share.memory_mib for share in shares.values())
+    gpus = tuple(
+        gpu for gpu in previous.whole.gpus if all(gpu not in share.gpus for share in shares.values())
+    )
+    for position, name in enumerate(recipients):
+        shares[name] = Share(memory_mib // len(recipients), gpus[position :: len(recipients)])
+    return ResourceSplit(previous.whole, shares)
 
 
 def has_share(directory: ClusterDirectory, name: str) -> bool:
     """Return whether a node has got memory or GPUs. Raises CorruptState."""
-    shares = _read(directory)
-    return shares is not None and shares.nodes.get(name, Share()) != Share()
+    split = _read_split(directory)
+    return split is not None and split.nodes.get(name, Share()) != Share()
 
 
-def _read(directory: ClusterDirectory) -> ResourceSplit | None:
+def _read_split(directory: ClusterDirectory) -> ResourceSplit | None:
     """Return the shares; None if no node has got one yet."""
     try:
         return decode(read_small(directory.resource_split_file), ResourceSplit)
@@ -97,11 +99,11 @@ def _read(directory: ClusterDirectory) -> ResourceSplit | None:
         raise CorruptState(problem, f"raftctl cluster restart {directory.name}") from None
 
 
-def _whole(given: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
-    kept_mib = sum(
+def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
+    overhead_mib = sum(
         capacity.overhead_mib(record.slot_count(node), is_worker=node.worker) for node in record.nodes
     )
-    labels = capacity.with_resource_labels(given, kept_mib)
+    labels = capacity.with_resource_labels(configured, overhead_mib)
     try:
         resources.check_labels(labels.items())
     except InvalidRequest as error:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from plumbum.commands.base import BaseCommand
 
 # Nodes must not get these variables, which would override the options in cluster.json, or name another cluster.
-_NOT_INHERITED = ("RAFTD_", "RAFTCTL_")
+_EXCLUDED_PREFIXES = ("RAFTD_", "RAFTCTL_")
 
 
 def raftd() -> BaseCommand:
@@ -35,7 +35,7 @@ def raftd() -> BaseCommand:
 
 
 def spawn(
-    run: BaseCommand, join_file: Path, directory: Path, environment: Mapping[str, str]
+    run_command: BaseCommand, join_file: Path, directory: Path, environment: Mapping[str, str]
 ) -> subprocess.Popen[bytes]:
     """Start a node, and return at once.
 
@@ -43,7 +43,7 @@ def spawn(
         run: ``raftd run``, with the options that the join file does not contain.
         directory: where the node runs, and where it keeps its data and its logs.
     """
-    command = run[
+    command = run_command[
         f"--join-file={join_file}",
         f"--data-dir={directory / DATA}",
         f"--log-file={directory / LOG}",
@@ -66,14 +66,14 @@ def spawn(
 def build_common_args(options: ClusterOptions) -> list[str]:
     """Return the options of ``raftd run`` that are the same on this machine and on hosts."""
     # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
-    words = [f"--allow={kind}" for kind in options.allow or ("",)]
-    return words if options.log_format == "text" else [*words, f"--log-format={options.log_format}"]
+    args = [f"--allow={kind}" for kind in options.allow or ("",)]
+    return args if options.log_format == "text" else [*args, f"--log-format={options.log_format}"]
 
 
 def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
     """Return the options of ``raftd run`` for a node of a local cluster."""
     options = record.options
-    words = [
+    args = [
         f"--name={node.name}",
         f"--listen={node.address}",
         f"--advertise={node.address}",
@@ -82,37 +82,39 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         *build_common_args(options),
     ]
     if options.fault_injection:
-        words.append(f"--cuts-file={directory.partitions_file}")
+        args.append(f"--cuts-file={directory.partitions_file}")
     if options.metrics:
-        words.append(f"--metrics={metrics_address(node)}")
+        args.append(f"--metrics={metrics_address(node)}")
     if options.slow:
-        words += slow_elections.NODE_OPTIONS
+        args += slow_elections.NODE_OPTIONS
     if options.config is not None:
-        words.append(f"--config={directory.config_file}")
+        args.append(f"--config={directory.config_file}")
     # Pass the addresses of the other members, because their ports may have changed while this node was down.
-    others = [one for one in record.members if one != node] if node in record.members else []
-    return [*words, *(f"--peer={one.peer_spec}" for one in others)]
+    peers = [peer for peer in record.members if peer != node] if node in record.members else []
+    return [*args, *(f"--peer={peer.peer_spec}" for peer in peers)]
 
 
 def build_environment(mark: str) -> dict[str, str]:
     """Return the environment of a node: that of this process, without variables that configure raftd or raftctl."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
-    search_path = _search_path(kept.get("PYTHONPATH", ""))
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)
+    }
+    search_path = _build_python_path(environment.get("PYTHONPATH", ""))
     if search_path:
-        kept["PYTHONPATH"] = search_path
-    return {**kept, MARKER_VARIABLE: mark}
+        environment["PYTHONPATH"] = search_path
+    return {**environment, MARKER_VARIABLE: mark}
 
 
-def _search_path(given: str) -> str:
+def _build_python_path(inherited: str) -> str:
     """Return PYTHONPATH for a node. Its entries are absolute, because the node runs in another directory.
 
     If raftd is not installed, for example in a checkout, add the directory that contains it.
     """
-    entries = [os.path.abspath(entry) for entry in given.split(os.pathsep) if entry]
+    entries = [os.path.abspath(entry) for entry in inherited.split(os.pathsep) if entry]
     spec = importlib.util.find_spec("raftd")
     locations = spec.submodule_search_locations if spec is not None else None
     if locations:
-        home = str(Path(locations[0]).resolve().parent)
-        if home not in {sysconfig.get_path("purelib"), sysconfig.get_path("platlib"), *entries}:
-            entries.insert(0, home)
+        source_root = str(Path(locations[0]).resolve().parent)
+        if source_root not in {sysconfig.get_path("purelib"), sysconfig.get_path("platlib"), *entries}:
+            entries.insert(0, source_root)
     return os.pathsep.join(entries)

@@ -30,7 +30,7 @@ _OPTIONS = (
     "-oForwardAgent=no",  # the node and the tasks of all users would inherit the user's keys and screen
     "-oForwardX11=no",
 )
-_BEGIN = "-- the output begins --"  # a login shell may print a banner before
+_OUTPUT_MARKER = "-- the output begins --"  # a login shell may print a banner before
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class HostError(CliError):
     """ssh or a script has failed. The message does not name the host."""
 
 
-def _ssh() -> BaseCommand:
+def _find_ssh() -> BaseCommand:
     if (program := shutil.which("ssh")) is None:
         raise CliError("this machine has no program ssh", "install OpenSSH's client")
     # plumbum has read the environment when it was imported, and it may have changed since. BatchMode does not apply to
@@ -49,7 +49,9 @@ def _ssh() -> BaseCommand:
 
 def resolve_host(target: str) -> str:
     """Return the real name of ``[USER@]HOST``, which may be an alias in the user's settings. This does not connect."""
-    _, text, _ = _ssh()["-G", target].run(retcode=None)  # if the settings are wrong, connecting will say so
+    _, text, _ = _find_ssh()["-G", target].run(
+        retcode=None
+    )  # if the settings are wrong, connecting will say so
     names = (line.removeprefix("hostname ") for line in text.splitlines() if line.startswith("hostname "))
     return next(names, target.rpartition("@")[2])
 
@@ -57,13 +59,13 @@ def resolve_host(target: str) -> str:
 class _Machine(SshMachine):
     """Reports each ssh process as soon as it exists, so that another thread can end one that hangs."""
 
-    def __init__(self, target: str, started: Callable[["subprocess.Popen[bytes]"], None]) -> None:
-        self._started = started
+    def __init__(self, target: str, on_spawn: Callable[["subprocess.Popen[bytes]"], None]) -> None:
+        self._on_spawn = on_spawn
         # Without a terminal (new_session), ssh cannot ask anything. Nothing is copied with scp.
         super().__init__(
             target,
-            ssh_command=_ssh(),
-            scp_command=_ssh(),
+            ssh_command=_find_ssh(),
+            scp_command=_find_ssh(),
             ssh_opts=_OPTIONS,
             connect_timeout=None,
             new_session=True,
@@ -71,7 +73,7 @@ class _Machine(SshMachine):
 
     def popen(self, *args: Any, **kwargs: Any) -> Any:
         process: Any = super().popen(*args, **kwargs)
-        self._started(process)
+        self._on_spawn(process)
         return process
 
     def run(self, script: str) -> tuple[int | None, str, str]:
@@ -102,49 +104,49 @@ class Shell:
             )
         return text
 
-    async def stream(self, line: str, show: Callable[[str], None]) -> None:
+    async def stream(self, command: str, write: Callable[[str], None]) -> None:
         """Run one line with ``/bin/sh``, and show all that it prints. Its input ends when this shell is closed."""
 
         def read(machine: _Machine) -> None:
             process = machine.popen(["/bin/sh"], ["-T"], new_session=True)
-            process.stdin.write(f"echo; echo '{_BEGIN}'; {line}; exit 0\n".encode())
+            process.stdin.write(f"echo; echo '{_OUTPUT_MARKER}'; {command}; exit 0\n".encode())
             process.stdin.flush()
-            has_begun = False
-            for printed in process.stdout:
-                if has_begun:
-                    show(printed.decode(errors="replace"))
-                has_begun = has_begun or printed.strip() == _BEGIN.encode()
+            marker_seen = False
+            for raw_line in process.stdout:
+                if marker_seen:
+                    write(raw_line.decode(errors="replace"))
+                marker_seen = marker_seen or raw_line.strip() == _OUTPUT_MARKER.encode()
             if process.wait():
-                raise self._not_connected("")
+                raise self._connection_error("")
 
         await self._call(read, None)
 
-    async def _call(self, work: Callable[[_Machine], T], timeout_s: float | None) -> T:
+    async def _call(self, func: Callable[[_Machine], T], timeout_s: float | None) -> T:
         if self._is_closed:
             raise HostError("the connection was lost", f"ssh {self._target} true")
 
         def connect() -> _Machine:
-            self._machine = self._machine or _Machine(self._target, self._note_process)
+            self._machine = self._machine or _Machine(self._target, self._track_process)
             return self._machine
 
         try:
-            machine = await asyncio.wait_for(self._in_thread(connect), 2 * CONNECT_TIMEOUT_S)
-            return await asyncio.wait_for(self._in_thread(lambda: work(machine)), timeout_s)
+            machine = await asyncio.wait_for(self._run_in_thread(connect), 2 * CONNECT_TIMEOUT_S)
+            return await asyncio.wait_for(self._run_in_thread(lambda: func(machine)), timeout_s)
         except TimeoutError:
             self._kill()
             raise HostError("its shell does not answer", f"ssh {self._target} true") from None
         except (EOFError, BrokenPipeError) as error:  # plumbum's errors about ssh are EOFErrors
             if isinstance(error, BrokenPipeError) and timeout_s is None:
-                raise  # the reader of `show` has gone
-            raise self._not_connected(getattr(error, "stderr", "")) from None
+                raise  # the reader of `write` has gone
+            raise self._connection_error(getattr(error, "stderr", "")) from None
 
-    def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Run `work` in a daemon thread: a ControlMaster may keep the pipes of a killed ssh open for ever."""
+    def _run_in_thread(self, func: Callable[[], T]) -> asyncio.Future[T]:
+        """Run `func` in a daemon thread: a ControlMaster may keep the pipes of a killed ssh open for ever."""
         future = Future[T]()
 
         def run() -> None:
             try:
-                future.set_result(work())
+                future.set_result(func())
             except Exception as error:
                 future.set_exception(error)
 
@@ -153,18 +155,18 @@ class Shell:
         self._thread.start()
         return asyncio.wrap_future(future)
 
-    def _not_connected(self, said: str) -> HostError:
-        """Return the error of an ssh that has ended. `said` is the part of its stderr that was read already."""
+    def _connection_error(self, output: str) -> HostError:
+        """Return the error of an ssh that has ended. `output` is the part of its stderr that was read already."""
         self._kill()
         with suppress(ValueError):  # plumbum may have closed the pipe
             if (stderr := self._processes[-1].stderr) is not None:
-                said += "\n" + stderr.read().decode(errors="replace")
-        reason = _last_line(said) or "the connection was lost"
+                output += "\n" + stderr.read().decode(errors="replace")
+        reason = _last_line(output) or "the connection was lost"
         if "Permission denied" in reason:
             return HostError(f"it needs a password or another key ({reason})", f"ssh-copy-id {self._target}")
         return HostError(reason, f"ssh {self._target} true")
 
-    def _note_process(self, process: "subprocess.Popen[bytes]") -> None:
+    def _track_process(self, process: "subprocess.Popen[bytes]") -> None:
         self._processes.append(process)
         if self._is_closed:
             self._kill()

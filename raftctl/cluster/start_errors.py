@@ -47,9 +47,9 @@ class NodesFailed(StartFailed):
     """The errors of several nodes that did not start."""
 
     def __init__(self, failures: Sequence[StartFailed]) -> None:
-        try_ = "; ".join(dict.fromkeys(one.try_ for one in failures if not isinstance(one, HostFailed)))
-        super().__init__(failures[0].node, _joined(failures), failures[0].log_lines, try_ or RETRY_HINT)
-        self._failures, self.details = tuple(failures), _host_lines(failures)
+        hint = "; ".join(dict.fromkeys(error.try_ for error in failures if not isinstance(error, HostFailed)))
+        super().__init__(failures[0].node, _summarize(failures), failures[0].log_lines, hint or RETRY_HINT)
+        self._failures, self.details = tuple(failures), _format_host_errors(failures)
 
     @property
     def failures(self) -> tuple[StartFailed, ...]:
@@ -66,18 +66,18 @@ class NotReady(NodesFailed):
     """
 
     def __init__(
-        self, directory: ClusterDirectory, missing: Mapping[str, str], failures: Sequence[StartFailed]
+        self, directory: ClusterDirectory, reasons: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
         super().__init__(
-            [*failures, *(timeout_error(directory, name, lack) for name, lack in missing.items())]
+            [*failures, *(timeout_error(directory, name, reason) for name, reason in reasons.items())]
         )
-        self.message = f"not ready in time: {format_reasons(missing)}" + (
-            f"; {_joined(failures)}" if failures else ""
+        self.message = f"not ready in time: {format_reasons(reasons)}" + (
+            f"; {_summarize(failures)}" if failures else ""
         )
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.try_ = "run the same command again, with a longer --timeout"
-        if silent := [name for name, lack in missing.items() if lack == UNREACHABLE]:
-            self.try_ += f", or raftctl node restart {' '.join(silent)}"
+        if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
+            self.try_ += f", or raftctl node restart {' '.join(unreachable)}"
             if directory.ssh_nodes():
                 self.try_ += "; a firewall must let the port of each node through, and the next one"
 
@@ -96,7 +96,7 @@ class Degraded(NodesFailed):
         self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
         # `node replace` needs a quorum, so advise a recovery instead. --moved works without a quorum.
-        remedies = {one.remedy for one in failures}
+        remedies = {error.remedy for error in failures}
         if Remedy.RECOVER in remedies:
             self.try_ = failed_entry_hint(record.name)
         elif Remedy.REPLACE in remedies:
@@ -106,20 +106,20 @@ class Degraded(NodesFailed):
 class HostsFailed(CliError):
     """A step has failed on some hosts, so the states of their nodes are not known. Exit code 4."""
 
-    def __init__(self, what: str, failures: Sequence[StartFailed]) -> None:
-        super().__init__(f"{what}; {_joined(failures)}", RETRY_HINT, ExitCode.UNAVAILABLE)
-        self.details = _host_lines(failures)
+    def __init__(self, summary: str, failures: Sequence[StartFailed]) -> None:
+        super().__init__(f"{summary}; {_summarize(failures)}", RETRY_HINT, ExitCode.UNAVAILABLE)
+        self.details = _format_host_errors(failures)
 
 
-def _joined(failures: Sequence[StartFailed]) -> str:
-    """Return the messages of several nodes. Of hosts, return only the names: `_host_lines` has the rest."""
-    hosts = ", ".join(one.node for one in failures if isinstance(one, HostFailed))
-    parts = [one.message for one in failures if not isinstance(one, HostFailed)]
+def _summarize(failures: Sequence[StartFailed]) -> str:
+    """Return the messages of several nodes. Of hosts, return only the names: `_format_host_errors` has the rest."""
+    hosts = ", ".join(error.node for error in failures if isinstance(error, HostFailed))
+    parts = [error.message for error in failures if not isinstance(error, HostFailed)]
     return "; ".join([*parts, f"cannot use {hosts}"] if hosts else parts)
 
 
-def _host_lines(failures: Sequence[StartFailed]) -> tuple[str, ...]:
-    return tuple(f"{one.message}; try: {one.try_}" for one in failures if isinstance(one, HostFailed))
+def _format_host_errors(failures: Sequence[StartFailed]) -> tuple[str, ...]:
+    return tuple(f"{error.message}; try: {error.try_}" for error in failures if isinstance(error, HostFailed))
 
 
 def read_log_tail(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
@@ -130,46 +130,46 @@ def read_log_tail(directory: ClusterDirectory, node_name: str, count: int = 8) -
 
 def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
     """Return the error for a node whose process has ended with this code (negative: the signal; None: not known)."""
-    how = ""
+    status = ""
     if exit_code is not None:
-        how = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
+        status = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
     log_lines = read_log_tail(directory, node_name)
     error = last_error.read(directory.error_file(node_name))
-    message = f"{node_name} exited during its start{how}" + (f": {error.message}" if error else "")
+    message = f"{node_name} exited during its start{status}" + (f": {error.message}" if error else "")
     if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
         # The disk is full, so raftd could not write to its log file why it has ended. The lines in this file are from
         # an earlier start.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
-        return StartFailed(node_name, message, (), _try_with_space(node_name))
+        return StartFailed(node_name, message, (), _disk_full_hint(node_name))
     if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node_name), 1):
         message += ", without an error: its host may end all processes when their ssh session ends"
-        try_ = (
+        hint = (
             "add your user to KillExcludeUsers in the host's logind.conf, or run raftd as a unit of systemd"
         )
-        return StartFailed(node_name, message, log_lines, try_)
+        return StartFailed(node_name, message, log_lines, hint)
     if error is None:
         return StartFailed(node_name, message, log_lines)
     # Leave out raftd's suggestion: the error contains a better one, which names the node.
-    shown = [line for line in log_lines if line != f"try: {error.try_}"]
+    lines = [line for line in log_lines if line != f"try: {error.try_}"]
     if error.remedy is not Remedy.NONE:
-        return StartFailed(node_name, message, shown, *_advice(directory, node_name, error.remedy))
-    is_about_files = error.try_ and exit_code in (None, _STORAGE_EXIT_CODE)
-    try_ = f"{error.try_}: raftctl node start {node_name}" if is_about_files else ""
-    return StartFailed(node_name, message, shown, try_)
+        return StartFailed(node_name, message, lines, *_resolve_remedy(directory, node_name, error.remedy))
+    is_storage_error = error.try_ and exit_code in (None, _STORAGE_EXIT_CODE)
+    hint = f"{error.try_}: raftctl node start {node_name}" if is_storage_error else ""
+    return StartFailed(node_name, message, lines, hint)
 
 
-def timeout_error(directory: ClusterDirectory, node_name: str, lack: str) -> StartFailed:
-    """Return the error for a node that runs, but was not ready in time. `lack` says why: ``does not answer``."""
-    advice = {UNREACHABLE: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
-    try_ = advice.get(lack, "raftctl cluster wait")
-    message = f"{node_name} is not ready in time: it {lack}"
-    return StartFailed(node_name, message, read_log_tail(directory, node_name, 5), try_)
+def timeout_error(directory: ClusterDirectory, node_name: str, reason: str) -> StartFailed:
+    """Return the error for a node that runs, but was not ready in time. `reason` says why: ``does not answer``."""
+    hints = {UNREACHABLE: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
+    hint = hints.get(reason, "raftctl cluster wait")
+    message = f"{node_name} is not ready in time: it {reason}"
+    return StartFailed(node_name, message, read_log_tail(directory, node_name, 5), hint)
 
 
 def spawn_error(node_name: str, error: OSError) -> StartFailed:
     """Return the error for a node whose process or files could not be created."""
-    try_ = _try_with_space(node_name) if is_disk_full(error) else ""
-    return StartFailed(node_name, f"{node_name} cannot be started: {format_os_error(error)}", (), try_)
+    hint = _disk_full_hint(node_name) if is_disk_full(error) else ""
+    return StartFailed(node_name, f"{node_name} cannot be started: {format_os_error(error)}", (), hint)
 
 
 def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
@@ -178,29 +178,29 @@ def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_na
     message = (
         f"{node_name} cannot be started: its data directory {directory.data(node_name)} is missing or empty"
     )
-    return StartFailed(node_name, message, (), _replace_or_recover(record, node_name, lost), Remedy.REPLACE)
+    return StartFailed(node_name, message, (), _lost_member_hint(record, node_name, lost), Remedy.REPLACE)
 
 
-def _replace_or_recover(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
+def _lost_member_hint(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
     """Return what to do about a member that can never start again, if these other members are lost, too."""
     if record.has_quorum_without({node_name, *lost}):
         return f"raftctl node replace {node_name}"
     return lost_majority_hint(record.name)
 
 
-def _try_with_space(node_name: str) -> str:
+def _disk_full_hint(node_name: str) -> str:
     """Return what to do if the disk is full."""
     return f"free some disk space, then raftctl node start {node_name}"
 
 
-def _advice(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
+def _resolve_remedy(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
     """Return the commands for the remedy that a node has asked for, and the remedy that they really are."""
     if remedy is Remedy.RECOVER:
         return directory.recovery_hint(node_name), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
         return f"raftctl node remove {node_name}", remedy
     absent = directory.unavailable_nodes()
-    lost = {name for name, why in absent.items() if why == NO_FILES}
+    lost = {name for name, reason in absent.items() if reason == NO_FILES}
     if remedy is Remedy.MOVE and not lost:  # --moved needs the answers of all members
         return (
             "raftctl cluster start --moved, if the original files are gone for good; otherwise "
@@ -211,7 +211,7 @@ def _advice(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tupl
         return f"raftctl node remove {node_name}, then raftctl node add --worker", Remedy.REMOVE
     if remedy is Remedy.MOVE:
         lost |= absent.keys()  # the other nodes that are down may be copies, too
-    return _replace_or_recover(record, node_name, lost), Remedy.REPLACE
+    return _lost_member_hint(record, node_name, lost), Remedy.REPLACE
 
 
 def _tail(path: Path, count: int) -> list[str]:

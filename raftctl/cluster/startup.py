@@ -39,14 +39,14 @@ class StartResult:
         started: the nodes that were down or paused, and run now.
         failures: why nodes did not start.
         leader: None if there is none, or if the command has not waited for one.
-        cut_off: the nodes that are not ready because of fault injection, and what they lack.
+        partitioned: the nodes that are not ready because of fault injection, and what they lack.
         created: whether the cluster is new.
     """
 
     started: list[str] = field(default_factory=list)
     failures: list[StartFailed] = field(default_factory=list)
     leader: str | None = None
-    cut_off: dict[str, str] = field(default_factory=dict)
+    partitioned: dict[str, str] = field(default_factory=dict)
     created: bool = False
 
 
@@ -71,22 +71,22 @@ class Startup:
         self,
         directory: ClusterDirectory,
         record: ClusterRecord,
-        machines: Backend,
-        wait: Poller,
+        backend: Backend,
+        poller: Poller,
         moved: bool,
     ) -> None:
         self._directory = directory
         self._record = record
-        self._machines = machines
-        self._wait = wait
+        self._backend = backend
+        self._poller = poller
         self._moved = moved
         self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
-        self._outcome = StartResult()
-        self._index = 0  # the last log entry that the nodes must have applied; 0: not known yet
+        self._result = StartResult()
+        self._target_index = 0  # the last log entry that the nodes must have applied; 0: not known yet
 
     async def run(
-        self, names: Sequence[str], until: Stage, resumed: Sequence[str], unusable: Sequence[StartFailed]
+        self, names: Sequence[str], stage: Stage, resumed: Sequence[str], host_failures: Sequence[StartFailed]
     ) -> StartResult:
         """Start these nodes, and wait for them. `resumed` are nodes that count as started, too.
 
@@ -100,79 +100,83 @@ class Startup:
         members = [node for node in map(record.node, names) if not node.worker]
         workers = [node for node in map(record.node, names) if node.worker]
         join_files.refresh_invitation(directory, record)
-        self._note_failures(unusable)
-        async with AsyncClient(directory.endpoints(record), timeout_s=self._wait.remaining_s) as client:
+        self._record_failures(host_failures)
+        async with AsyncClient(directory.endpoints(record), timeout_s=self._poller.remaining_s) as client:
             if workers and not directory.invitation_file.exists():
                 await self._wait_for(client, members, Stage.SERVING)
                 await join_files.invite_workers(directory, record, client)
-            await self._wait_for(client, members + workers, until)
+            await self._wait_for(client, members + workers, stage)
         started = {*resumed, *self._started} - failures.keys()
-        self._outcome.started = [name for name in record.names if name in started]
-        self._outcome.failures = [failures[name] for name in record.names if name in failures]
-        return self._outcome
+        self._result.started = [name for name in record.names if name in started]
+        self._result.failures = [failures[name] for name in record.names if name in failures]
+        return self._result
 
-    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], until: Stage) -> None:
-        record, missing = self._record, dict[str, str]()
-        excuse_at_s = time.monotonic() + PARTITION_GRACE_S
+    async def _wait_for(self, client: AsyncClient, nodes: Sequence[NodeRecord], stage: Stage) -> None:
+        record, reasons = self._record, dict[str, str]()
+        grace_end_s = time.monotonic() + PARTITION_GRACE_S
 
-        async def lacks() -> str:
-            nonlocal missing
+        async def poll() -> str:
+            nonlocal reasons
             waiting = await self._launch(nodes)
-            left = [node for node in nodes if node.name not in self._failures]
-            self._outcome = StartResult()  # forget the leader and the cuts of the last round
-            if waiting or until is Stage.LAUNCHED:
-                missing = dict.fromkeys(waiting, NOT_STARTED)
-            elif until is Stage.SERVING or not record.has_quorum_without(self._failures):
-                missing = dict.fromkeys(await find_unreachable(client, left), UNREACHABLE)
+            active = [node for node in nodes if node.name not in self._failures]
+            self._result = StartResult()  # forget the leader and the cuts of the last round
+            if waiting or stage is Stage.LAUNCHED:
+                reasons = dict.fromkeys(waiting, NOT_STARTED)
+            elif stage is Stage.SERVING or not record.has_quorum_without(self._failures):
+                reasons = dict.fromkeys(await find_unreachable(client, active), UNREACHABLE)
             else:
-                missing = await self._not_ready(client, left, excuses=time.monotonic() >= excuse_at_s)
-            ready = f"{len(left) - len(missing)} of {len(left)} nodes ready"
-            return f"{ready}; {format_reasons(missing)}" if missing else ""
+                reasons = await self._find_unready(
+                    client, active, skip_partitioned=time.monotonic() >= grace_end_s
+                )
+            ready = f"{len(active) - len(reasons)} of {len(active)} nodes ready"
+            return f"{ready}; {format_reasons(reasons)}" if reasons else ""
 
         try:
-            await self._wait.until(lacks)
+            await self._poller.until(poll)
         except WaitTimedOut:
-            works = until is Stage.READY and record.has_quorum_without({*self._failures, *missing})
-            if not (works and record.complete):
-                raise NotReady(self._directory, missing, list(self._failures.values())) from None
-            for name, lack in missing.items():
-                self._failures[name] = start_errors.timeout_error(self._directory, name, lack)
+            has_quorum = stage is Stage.READY and record.has_quorum_without({*self._failures, *reasons})
+            if not (has_quorum and record.complete):
+                raise NotReady(self._directory, reasons, list(self._failures.values())) from None
+            for name, reason in reasons.items():
+                self._failures[name] = start_errors.timeout_error(self._directory, name, reason)
 
-    async def _not_ready(
-        self, client: AsyncClient, nodes: Sequence[NodeRecord], *, excuses: bool
+    async def _find_unready(
+        self, client: AsyncClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
     ) -> dict[str, str]:
-        """Return the nodes that are not ready, and what they lack. With `excuses`, leave out those that are cut off."""
+        """Return the nodes that are not ready, and what they lack. With `skip_partitioned`, leave out those that are cut off."""
         infos = await probe_nodes(client, nodes)
         if (leader := find_leader(infos.values())) is not None:
-            self._outcome.leader = leader.name
+            self._result.leader = leader.name
             # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
-            self._index = min(self._index or leader.commit_index, leader.commit_index)
-        missing = {}
+            self._target_index = min(self._target_index or leader.commit_index, leader.commit_index)
+        reasons = {}
         for node in nodes:
             info = infos.get(node.name)
             # If `node add` was interrupted before the cluster had added this node, it never becomes ready.
-            is_outside = not node.joined and info is not None and info.membership == "joining"
-            if not is_outside and (lack := explain_unready(info, leader, self._index)):
-                missing[node.name] = lack
-        if missing and excuses and leader is not None:
-            cut = {name for pair in self._directory.read_partitions() for name in pair}
-            self._outcome.cut_off = {name: missing.pop(name) for name in list(missing) if name in cut}
-        return missing
+            never_added = not node.joined and info is not None and info.membership == "joining"
+            if not never_added and (reason := explain_unready(info, leader, self._target_index)):
+                reasons[node.name] = reason
+        if reasons and skip_partitioned and leader is not None:
+            cut_nodes = {name for pair in self._directory.read_partitions() for name in pair}
+            self._result.partitioned = {
+                name: reasons.pop(name) for name in list(reasons) if name in cut_nodes
+            }
+        return reasons
 
     async def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:
         """Start the nodes that are down and have not failed, and note failures. Return those that must still wait."""
         waiting = []
-        left = [node for node in nodes if node.name not in self._failures]
-        for name, result in (await self._machines.launch(self._record, left, moved=self._moved)).items():
+        active = [node for node in nodes if node.name not in self._failures]
+        for name, result in (await self._backend.launch(self._record, active, moved=self._moved)).items():
             if isinstance(result, StartFailed):
-                self._note_failures([result])
+                self._record_failures([result])
             elif result is LaunchStatus.WAITING:
                 waiting.append(name)
             else:
                 self._started.add(name)
         return waiting
 
-    def _note_failures(self, failures: Sequence[StartFailed]) -> None:
+    def _record_failures(self, failures: Sequence[StartFailed]) -> None:
         """Note that these nodes have failed. Raise StartFailed if a new cluster cannot begin without them."""
         self._failures |= {failure.node: failure for failure in failures}
         if failures and not self._record.complete:

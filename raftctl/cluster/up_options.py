@@ -71,7 +71,7 @@ class UpOptions:
         except ValueError as error:
             raise UsageError(f"{self.config} is not valid TOML, or has a wrong value: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
-        allow = _kinds(settings.allow) if self.allow is None else ()
+        allow = _normalize_kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
             return self.apply_to(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
         slots = settings.slots
@@ -89,24 +89,24 @@ class UpOptions:
             UsageError: an option is only for clusters on this machine, or only for those on hosts.
         """
         if options.raftd:
-            self._refuse_local_options()
+            self._reject_local_options()
         if self.raftd is not None and not (self.raftd and options.raftd):
             raise UsageError(
                 "--raftd names the program on the hosts of --hosts", "--hosts m1,m2,m3 --raftd PATH"
             )
-        asked = self.allow or ()
-        given = {
+        kinds = self.allow or ()
+        overrides = {
             name: getattr(self, name)
             for name in ("slots", "fault_injection", "metrics", "log_format", "raftd")
         }
         return replace(
             options,
-            allow=_kinds(asked if ALLOW_NONE in asked else (*options.allow, *asked)),
-            **{name: value for name, value in given.items() if value is not None},
+            allow=_normalize_kinds(kinds if ALLOW_NONE in kinds else (*options.allow, *kinds)),
+            **{name: value for name, value in overrides.items() if value is not None},
         )
 
-    def _refuse_local_options(self) -> None:
-        for option, value, instead in (
+    def _reject_local_options(self) -> None:
+        for option, value, hint in (
             ("-n", self.size, "leave it out: each host has one node"),
             ("--workers", self.workers, "--worker-hosts w1,w2"),
             ("--fault-injection", self.fault_injection, "raftctl kill NODE, or raftctl node pause NODE"),
@@ -115,32 +115,32 @@ class UpOptions:
             ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),
         ):
             if value:
-                raise UsageError(f"{option} is only for clusters on this machine", instead)
+                raise UsageError(f"{option} is only for clusters on this machine", hint)
 
     def check_matches(self, record: ClusterRecord) -> None:
         """Raise CliError (exit code 6) if an existing cluster differs from this request, or LegacyCluster."""
-        has, members, workers = record.options, len(record.members), len(record.workers)
-        problem, try_ = "", "raftctl node add, or raftctl node remove NODE"
+        current, members, workers = record.options, len(record.members), len(record.workers)
+        problem, hint = "", "raftctl node add, or raftctl node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
-            problem, try_ = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
+            problem, hint = "and a backup becomes a new cluster", "choose another NAME for the new cluster"
         elif record.is_legacy:
             raise LegacyCluster(record)
-        elif self.hosts and (missing := _places(self.hosts) ^ _places(record.nodes)):
-            problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in missing}))}"
-            try_ = f"raftctl cluster start {record.name}; to change its nodes: {try_}"
+        elif self.hosts and (diff := _placements(self.hosts) ^ _placements(record.nodes)):
+            problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in diff}))}"
+            hint = f"raftctl cluster start {record.name}; to change its nodes: {hint}"
         elif self.size not in (None, members):
             problem = f"with {pluralize(members, 'node')}, not {self.size}"
         elif self.workers not in (None, workers):
             problem = f"with {pluralize(workers, 'worker')}, not {self.workers}"
-        elif self.config is not None and self.resolve().config != has.config:
-            problem, try_ = "with another settings file", new_cluster
-        elif self.slow and not has.slow:
-            problem, try_ = "with fast elections", new_cluster
-        elif self.apply_to(has) != has:
-            problem, try_ = "with other options", "to change them, give them to raftctl cluster restart"
+        elif self.config is not None and self.resolve().config != current.config:
+            problem, hint = "with another settings file", new_cluster
+        elif self.slow and not current.slow:
+            problem, hint = "with fast elections", new_cluster
+        elif self.apply_to(current) != current:
+            problem, hint = "with other options", "to change them, give them to raftctl cluster restart"
         if problem:
-            raise CliError(f"cluster {record.name!r} already exists, {problem}", try_, ExitCode.REJECTED)
+            raise CliError(f"cluster {record.name!r} already exists, {problem}", hint, ExitCode.REJECTED)
 
 
 class _Settings(msgspec.Struct):
@@ -150,28 +150,28 @@ class _Settings(msgspec.Struct):
     allow: str | tuple[str, ...] = DEFAULT_ALLOW
 
 
-def _places(nodes: Iterable[NodeRecord]) -> set[tuple[str, int, bool]]:
+def _placements(nodes: Iterable[NodeRecord]) -> set[tuple[str, int, bool]]:
     return {(node.ssh, node.port, node.worker) for node in nodes}
 
 
-def _kinds(words: str | Iterable[str]) -> tuple[str, ...]:
+def _normalize_kinds(value: str | Iterable[str]) -> tuple[str, ...]:
     """Return the kinds of tasks, sorted. A settings file may contain them as text, such as ``shell, python``."""
-    found = words.replace(",", " ").split() if isinstance(words, str) else words
-    return tuple(sorted({*found} - {ALLOW_NONE}))
+    kinds = value.replace(",", " ").split() if isinstance(value, str) else value
+    return tuple(sorted({*kinds} - {ALLOW_NONE}))
 
 
 def check_kinds(kinds: Iterable[str]) -> None:
     """Raise UsageError for a kind that cannot be allowed, because it is not installed."""
-    known = (*DEFAULT_ALLOW, ALLOW_NONE)
-    unknown = [kind for kind in kinds if kind not in known]
+    builtin = (*DEFAULT_ALLOW, ALLOW_NONE)
+    unknown = [kind for kind in kinds if kind not in builtin]
     if not unknown:
         return
     from importlib.metadata import entry_points  # slow, and rarely needed
 
-    installed = {one.name for one in entry_points(group="raftd.tasks") if not one.value.startswith("raftd.")}
+    installed = {ep.name for ep in entry_points(group="raftd.tasks") if not ep.value.startswith("raftd.")}
     for kind in unknown:
         if kind not in installed:
             raise UsageError(
                 f"{kind!r} is not a kind of task that can be allowed",
-                "one of: " + ", ".join((*known, *sorted(installed))),
+                "one of: " + ", ".join((*builtin, *sorted(installed))),
             )

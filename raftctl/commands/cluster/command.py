@@ -34,7 +34,7 @@ from raftd.security import join_file
 app = CommandGroup("Create and manage local clusters, and prepare clusters on several machines.")
 
 WORKER_TIMEOUT_S = 2.0
-RESTORED_BYTES_PER_S = 5e6
+MIN_RESTORE_BYTES_PER_S = 5e6
 """The lowest speed at which all members together read a backup and write it to their disks."""
 FIRST_COMMANDS = ("raftctl submit sleep 2 --array 0-99", "raftctl status --watch", "raftctl dashboard --open")
 RESTORED_COMMANDS = ("raftctl task list --state pending,scheduled", "raftctl node uncordon --all")
@@ -150,8 +150,8 @@ async def up(
     ):
         problem = f"{cluster_name} would be the name of the new cluster"
         raise UsageError(problem, f"raftctl cluster up -n {cluster_name}")
-    backup = join_files.verify_backup(options, from_, elsewhere=False, accept_loss=accept_loss)
-    request = UpOptions(
+    backup = join_files.verify_backup(options, from_, remote=False, accept_loss=accept_loss)
+    overrides = UpOptions(
         size=nodes,
         slots=slots,
         allow=kinds,
@@ -162,19 +162,22 @@ async def up(
         metrics=metrics,
         log_format=log_format,
         backup=backup,
-        hosts=_on_hosts(hosts, worker_hosts),
+        hosts=_parse_host_options(hosts, worker_hosts),
         raftd=raftd,
     )
-    restore_s = 0.0 if from_ is None else from_.stat().st_size / RESTORED_BYTES_PER_S
+    restore_s = 0.0 if from_ is None else from_.stat().st_size / MIN_RESTORE_BYTES_PER_S
     with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
-        await _report(options, launcher, launcher.up(request, wait=wait))
+        await _report_start(options, launcher, launcher.up(overrides, wait=wait))
     if not options.for_scripts:
-        runs_programs = "shell" in launcher.directory.require().options.allow
-        first = ("raftctl run echo hello" if runs_programs else "raftctl submit noop --wait", *FIRST_COMMANDS)
-        notify(options, "try: " + "\n     ".join(first if from_ is None else RESTORED_COMMANDS))
+        allows_shell = "shell" in launcher.directory.require().options.allow
+        examples = (
+            "raftctl run echo hello" if allows_shell else "raftctl submit noop --wait",
+            *FIRST_COMMANDS,
+        )
+        notify(options, "try: " + "\n     ".join(examples if from_ is None else RESTORED_COMMANDS))
 
 
-def _on_hosts(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
+def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
     """Return the nodes that ``--hosts`` and ``--worker-hosts`` name."""
     if members is None:
         if workers is not None:
@@ -213,22 +216,22 @@ async def down(
     """
     if all_ and cluster_name is not None:
         raise UsageError("--all cannot be combined with a name", "raftctl cluster down --all")
-    chosen = cluster_names() if all_ else (options.cluster_name(),)
-    for one in chosen:  # with --all, do not fail after some are deleted
-        local_directory(options.for_cluster(one))
-    gone = []
-    for one in chosen:
-        with open_launcher(options.for_cluster(one)) as launcher:
+    names = cluster_names() if all_ else (options.cluster_name(),)
+    for name in names:  # with --all, do not fail after some are deleted
+        local_directory(options.for_cluster(name))
+    deleted = []
+    for name in names:
+        with open_launcher(options.for_cluster(name)) as launcher:
             if await launcher.down(purge=purge):
-                gone.append(one)
-    done = (
-        f"deleted {', '.join(gone)}"
-        if gone
-        else f"nothing to delete: there is no cluster {' or '.join(chosen)}"
+                deleted.append(name)
+    summary = (
+        f"deleted {', '.join(deleted)}"
+        if deleted
+        else f"nothing to delete: there is no cluster {' or '.join(names)}"
     )
-    if not chosen:
-        done = "nothing to delete: there is no local cluster"
-    emit(options, {"deleted": gone}, gone, lambda: done)
+    if not names:
+        summary = "nothing to delete: there is no local cluster"
+    emit(options, {"deleted": deleted}, deleted, lambda: summary)
 
 
 @app.command()
@@ -256,7 +259,7 @@ async def start(
       raftctl cluster start test --timeout 2m
     """
     with open_launcher(options, moved=moved) as launcher:
-        await _report(options, launcher, launcher.start(wait=wait))
+        await _report_start(options, launcher, launcher.start(wait=wait))
 
 
 @app.command()
@@ -290,7 +293,7 @@ async def restart(
         raise UsageError("--drain needs --rolling", "raftctl cluster restart --rolling --drain")
     check_kinds(allow or ())
     kinds = tuple(allow) if allow else None
-    change = UpOptions(
+    overrides = UpOptions(
         slots=slots,
         allow=kinds,
         fault_injection=fault_injection,
@@ -299,9 +302,9 @@ async def restart(
         raftd=raftd,
     )
     with open_launcher(options) as launcher:
-        around = partial(drain_for_restart, options, client, launcher.directory) if drain else nullcontext
-        restarting = launcher.rolling_restart(change, around) if rolling else launcher.restart(change)
-        await _report(options, launcher, restarting)
+        context = partial(drain_for_restart, options, client, launcher.directory) if drain else nullcontext
+        operation = launcher.rolling_restart(overrides, context) if rolling else launcher.restart(overrides)
+        await _report_start(options, launcher, operation)
 
 
 app.command("list")(listing.list_)
@@ -321,75 +324,79 @@ async def use(
     """
     if is_path(cluster_name):
         options.cluster = None  # otherwise, suggestions would contain `-c FILE`
-        chosen = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
-        if join_file.read(Path(chosen)).role == join_file.WORKER:
+        target = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
+        if join_file.read(Path(target)).role == join_file.WORKER:
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
-    elif not ClusterDirectory(chosen := resolve_cluster(cluster_name)).exists():
-        known = ", ".join(cluster_names()) or "none yet"
-        raise CliError(f"there is no local cluster {chosen!r}", f"one of: {known}", ExitCode.NOT_FOUND)
-    defaults.write_setting("cluster", chosen)
+    elif not ClusterDirectory(target := resolve_cluster(cluster_name)).exists():
+        names = ", ".join(cluster_names()) or "none yet"
+        raise CliError(f"there is no local cluster {target!r}", f"one of: {names}", ExitCode.NOT_FOUND)
+    defaults.write_setting("cluster", target)
     variable = find_override_variable()
-    meant = os.environ.get(variable, chosen)
-    if meant == chosen:
-        done = f"commands now use {chosen}"
+    effective = os.environ.get(variable, target)
+    if effective == target:
+        summary = f"commands now use {target}"
     else:
-        done = f"{chosen} is chosen, but commands in this shell still use {meant}, because {variable} is set"
-    emit(options, {"cluster": chosen}, [chosen], lambda: done)
-    if meant != chosen:
+        summary = (
+            f"{target} is chosen, but commands in this shell still use {effective}, because {variable} is set"
+        )
+    emit(options, {"cluster": target}, [target], lambda: summary)
+    if effective != target:
         notify(options, f"try: unset {variable}")
 
 
 app.command()(conditions.wait)
 
 
-async def _report(options: GlobalOptions, launcher: Launcher, start: Awaitable[StartResult]) -> None:
+async def _report_start(options: GlobalOptions, launcher: Launcher, start: Awaitable[StartResult]) -> None:
     """Wait for a start, and print what was started. Raises Degraded if nodes did not start."""
-    began_s = time.monotonic()
-    outcome = await start
-    took_s, directory = time.monotonic() - began_s, launcher.directory
+    started_s = time.monotonic()
+    result = await start
+    elapsed_s, directory = time.monotonic() - started_s, launcher.directory
     record = directory.require()
     size = pluralize(len(record.members), "node")
-    workers = {node.name for node in record.workers} - {one.node for one in outcome.failures}
+    workers = {node.name for node in record.workers} - {error.node for error in result.failures}
     size += f" and {pluralize(len(workers), 'worker')}" if workers else ""
-    if outcome.created:
-        done = f"{size} up in {took_s:.1f} s"
-    elif outcome.started:
-        done = f"started {', '.join(outcome.started)} in {took_s:.1f} s"
+    if result.created:
+        summary = f"{size} up in {elapsed_s:.1f} s"
+    elif result.started:
+        summary = f"started {', '.join(result.started)} in {elapsed_s:.1f} s"
     else:
-        done = "started nothing" if outcome.failures else f"already running, {size}"
-    for warning in _warnings(record, outcome):
+        summary = "started nothing" if result.failures else f"already running, {size}"
+    for warning in _iter_warnings(record, result):
         notify(options, f"warning: {warning}")
-    value = {
+    payload = {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,
-        "created": outcome.created,
-        "already_running": not outcome.created and not outcome.started,
-        "started": outcome.started,
-        "failed": [{"id": one.node, "reason": one.message, "try": one.try_} for one in outcome.failures],
-        "leader": outcome.leader,
-        "elapsed_ms": round(took_s * 1000),
+        "created": result.created,
+        "already_running": not result.created and not result.started,
+        "started": result.started,
+        "failed": [
+            {"id": error.node, "reason": error.message, "try": error.try_} for error in result.failures
+        ],
+        "leader": result.leader,
+        "elapsed_ms": round(elapsed_s * 1000),
         "nodes": listing.node_rows(directory, record),
     }
-    lines = [f"{directory.name}: {done}" + (f", {outcome.leader} leads" if outcome.leader else "")]
+    lines = [f"{directory.name}: {summary}" + (f", {result.leader} leads" if result.leader else "")]
     if record.options.metrics:
         lines += [f"metrics of {node.name}: http://{metrics_address(node)}/metrics" for node in record.nodes]
-    emit(options, value, record.names, lambda: "\n".join(lines))
-    if outcome.failures:
-        raise Degraded(record, outcome.failures)
+    emit(options, payload, record.names, lambda: "\n".join(lines))
+    if result.failures:
+        raise Degraded(record, result.failures)
 
 
-def _warnings(record: ClusterRecord, outcome: StartResult) -> Iterator[str]:
+def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
     size = len(record.members)
-    if outcome.created and size % 2 == 0:
+    if result.created and size % 2 == 0:
         yield f"{size} nodes survive the loss of {(size - 1) // 2}, like a cluster of {size - 1}; use an odd number"
     for node in record.nodes:
         if not node.joined:
-            again = f"raftctl node add {'--worker ' if node.worker else ''}{node.name}"
+            command = f"raftctl node add {'--worker ' if node.worker else ''}{node.name}"
             if node.replaces in record.names:
-                again = f"raftctl node replace {node.replaces} {node.name}"
+                command = f"raftctl node replace {node.replaces} {node.name}"
             yield (
-                f"{node.name} has not joined yet; to continue: {again}; "
+                f"{node.name} has not joined yet; to continue: {command}; "
                 f"to undo: raftctl node remove {node.name}"
             )
-    for name, lack in outcome.cut_off.items():
-        yield f"{name} {lack}: fault injection has cut it off; to undo: raftctl heal"
+    for name, reason in result.partitioned.items():
+        yield f"{name} {reason}: fault injection has cut it off; to undo: raftctl heal"

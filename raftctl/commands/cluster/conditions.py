@@ -15,7 +15,7 @@ from raftctl.commands.cluster.local import Name
 from raftctl.errors import UsageError
 
 TIMEOUT_S = 60.0
-ANSWER_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 
 
 async def wait(
@@ -36,39 +36,39 @@ async def wait(
     """
     if for_ not in CONDITIONS:
         raise UsageError(f"--for {for_} is not a state to wait for", f"one of: {', '.join(CONDITIONS)}")
-    seen: list[ClusterView] = []
+    latest: list[ClusterView] = []
 
-    async def lacks() -> str:
-        seen[:] = [await client.cluster_view(timeout_s=ANSWER_S)]
-        return CONDITIONS[for_](seen[0])
+    async def poll() -> str:
+        latest[:] = [await client.cluster_view(timeout_s=PROBE_TIMEOUT_S)]
+        return CONDITIONS[for_](latest[0])
 
     timeout_s = options.timeout_s(TIMEOUT_S)
     try:
         with progress(options) as show:
-            await Poller(timeout_s, lambda lack: show(f"waiting: {lack}")).until(lacks)
-    except WaitTimedOut as late:
-        problem = late.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
+            await Poller(timeout_s, lambda reason: show(f"waiting: {reason}")).until(poll)
+    except WaitTimedOut as error:
+        problem = error.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
         raise WaitTimedOut(problem, "raftctl status, or a longer --timeout") from None
-    status = seen[0].status
+    status = latest[0].status
     cluster = options.cluster_name() if options.address is None else status.cluster_id
-    found = {
+    payload = {
         "cluster": cluster,
         "condition": for_,
         "leader": status.leader,
         "pending": status.pending,
         "running": status.running,
     }
-    emit(options, found, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
+    emit(options, payload, [cluster], lambda: f"{cluster}: {for_}, {status.leader or 'no node'} leads")
 
 
-def _lacks_leader(view: ClusterView) -> str:
+def _check_leader(view: ClusterView) -> str:
     return "" if view.status.leader and not view.stale else "no leader"
 
 
-def _lacks_health(view: ClusterView) -> str:
-    cold = sorted(name for name, info in view.infos.items() if not info.slots_ready)
-    if lack := _lacks_leader(view):
-        return lack
+def _check_healthy(view: ClusterView) -> str:
+    starting = sorted(name for name, info in view.infos.items() if not info.slots_ready)
+    if reason := _check_leader(view):
+        return reason
     if view.silent:
         return f"{', '.join(sorted(view.silent))} not answering"
     if view.lacking_blobs:
@@ -76,19 +76,19 @@ def _lacks_health(view: ClusterView) -> str:
     if view.degraded:
         lost = [node.name for node in view.status.nodes if node.is_missing]
         return f"{', '.join(lost) or 'a voter'} not up"
-    return f"{', '.join(cold)} not ready for tasks" if cold else ""
+    return f"{', '.join(starting)} not ready for tasks" if starting else ""
 
 
-def _lacks_rest(view: ClusterView) -> str:
-    if lack := _lacks_leader(view):
-        return lack
+def _check_idle(view: ClusterView) -> str:
+    if reason := _check_leader(view):
+        return reason
     busy = view.status.pending + view.status.running
     return f"{view.status.pending} pending, {view.status.running} running" if busy else ""
 
 
 CONDITIONS: dict[str, Callable[[ClusterView], str]] = {
-    "leader": _lacks_leader,
-    "healthy": _lacks_health,
-    "idle": _lacks_rest,
+    "leader": _check_leader,
+    "healthy": _check_healthy,
+    "idle": _check_idle,
 }
 """The states to wait for. Each function returns what is still missing, or an empty text."""

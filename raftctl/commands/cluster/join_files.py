@@ -60,9 +60,9 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     validate_cluster_name(name)
-    kinds, backup = _allowed(allow), verify_backup(options, from_, elsewhere=True, accept_loss=accept_loss)
-    written = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
-    files, members = list(written), list(written.values())
+    kinds, backup = _parse_allow(allow), verify_backup(options, from_, remote=True, accept_loss=accept_loss)
+    contents = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
+    files, members = list(contents), list(contents.values())
     rows = [
         {"name": member.name, "address": address, "file": str(file)}
         for member, address, file in zip(members, addresses, files, strict=True)
@@ -75,13 +75,13 @@ async def prepare(
     )
     if not options.for_scripts:
         notify(options, "each node uses its port and the next one; a firewall must let both through")
-        beside = "" if from_ is None else f", and {from_} into the same directory"
+        backup_hint = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
-        notify(options, f"try: copy each file to its machine{beside}, and run there: {command}")
+        notify(options, f"try: copy each file to its machine{backup_hint}, and run there: {command}")
 
 
 def verify_backup(
-    options: GlobalOptions, path: Path | None, *, elsewhere: bool, accept_loss: bool
+    options: GlobalOptions, path: Path | None, *, remote: bool, accept_loss: bool
 ) -> Backup | None:
     """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
 
@@ -95,21 +95,21 @@ def verify_backup(
         return None
     from raftd.backup.restore import check_restorable  # slow to import
 
-    if elsewhere and not (path.name.isascii() and path.name.isprintable()):
+    if remote and not (path.name.isascii() and path.name.isprintable()):
         raise UsageError(f"the name of {path} may only contain ASCII characters", "rename the file")
     with interrupts.interruptible():
-        found = check_restorable(path, accept_loss=accept_loss)
-    if found.lost_task_count:
+        info = check_restorable(path, accept_loss=accept_loss)
+    if info.lost_task_count:
         notify(
-            options, f"warning: {path} is corrupt; restoring it without {found.lost_task_count} of its tasks"
+            options, f"warning: {path} is corrupt; restoring it without {info.lost_task_count} of its tasks"
         )
-    if elsewhere and found.one_machine and found.about.pending + found.about.running:
+    if remote and info.one_machine and info.about.pending + info.about.running:
         notify(
             options,
             "warning: tasks of a local cluster need files and directories of its machine, and fail on others; "
             "cancel them, and submit them again",
         )
-    return Backup(path, found.checksum, accept_loss)
+    return Backup(path, info.checksum, accept_loss)
 
 
 async def invite(
@@ -136,27 +136,29 @@ async def invite(
         raise UsageError(f"--role {role} is not a role", f"one of: {', '.join(join_file.INVITED_ROLES)}")
     if allow and role != join_file.WORKER:
         raise UsageError("--allow is only for workers", "leave out --allow")
-    kinds = _allowed(allow)
+    kinds = _parse_allow(allow)
     duration_ms = 0 if expires is None else parse_duration_ms(expires)
     file = Path(f"{name}.join")
     join_files.check_overwrite([file], force=force)
-    own = join_file.read(find_join_file(options))
+    template = join_file.read(find_join_file(options))
     membership = await client.admin.members()
     token = await client.admin.invite(name, role, duration_ms=duration_ms)
     allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
     content = replace(
-        own.for_invitation(name, role, token, format_members(membership), allowed),
+        template.for_invitation(name, role, token, format_members(membership), allowed),
         signing_certificates=membership.certificates,
     )
     with attach_filename(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
-    until = f"for {format_duration(duration_ms)}" if duration_ms else f"until raftctl cluster uninvite {name}"
+    validity = (
+        f"for {format_duration(duration_ms)}" if duration_ms else f"until raftctl cluster uninvite {name}"
+    )
     emit(
         options,
         {"name": name, "role": role, "expires_in_ms": duration_ms or None, "file": str(file)},
         [str(file)],
-        lambda: f"{file}  for {owner}, valid {until}",
+        lambda: f"{file}  for {owner}, valid {validity}",
     )
     if not options.for_scripts:
         notify(options, f"try: {content.command(str(file))}")
@@ -175,7 +177,7 @@ def find_join_file(options: GlobalOptions) -> Path:
 
 def format_members(membership: Membership) -> tuple[str, ...]:
     """Return the value of `JoinFile.members`."""
-    return tuple(f"{one.name}={one.store_id}@{one.address}" for one in membership.members)
+    return tuple(f"{member.name}={member.store_id}@{member.address}" for member in membership.members)
 
 
 async def uninvite(
@@ -198,21 +200,21 @@ async def uninvite(
         join_files.delete_invitation(ClusterDirectory(client.cluster), name)
     text = f"withdrew the invitation {name}"
     if workers:
-        fate = "are locked out" if now else "end after their running tasks"
-        listed = (f"{worker} ({count} running)" if count else worker for worker, count in workers.items())
-        text += f"; these workers {fate}: {', '.join(listed)}"
+        effect = "are locked out" if now else "end after their running tasks"
+        labels = (f"{worker} ({count} running)" if count else worker for worker, count in workers.items())
+        text += f"; these workers {effect}: {', '.join(labels)}"
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
-        at_once = f"to lock them out at once: raftctl cluster uninvite {name} --now"
-        notify(options, "note: their tasks start elsewhere when their leases have ended" if now else at_once)
+        hint = f"to lock them out at once: raftctl cluster uninvite {name} --now"
+        notify(options, "note: their tasks start elsewhere when their leases have ended" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
-        ended = [
+        cancelled = [
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
         ]
-        if ended:
-            notify(options, f"note: the schedules of {name} are cancelled: {' '.join(ended)}")
+        if cancelled:
+            notify(options, f"note: the schedules of {name} are cancelled: {' '.join(cancelled)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)
         if not workers and [task async for task in unfinished]:
             listing = f"raftctl -q task list --owner {name} --state pending --state running"
@@ -226,7 +228,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
     Call this after the nodes are locked out, so that they cannot add any more.
     """
     try:
-        found = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
+        tasks = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
     except RaftdError as error:  # the nodes are gone all the same, so the command has not failed
         notify(
             options,
@@ -235,10 +237,10 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
         notify(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
         return
     ids = []
-    for task in found:
-        if (one := task.schedule) is not None and one.submitted_on in nodes:
+    for task in tasks:
+        if (schedule := task.schedule) is not None and schedule.submitted_on in nodes:
             ids.append(task.task_id)
-            source = f"{one.submitted_by} on {one.submitted_on}"
+            source = f"{schedule.submitted_by} on {schedule.submitted_on}"
             notify(
                 options,
                 f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
@@ -254,31 +256,34 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl cluster invitations
       raftctl cluster invitations -o json
     """
-    found = await client.admin.invitations()
+    entries = await client.admin.invitations()
 
-    def draw() -> Any:
+    def render() -> Any:
         table = views.style.make_table("Invitations", "NAME", "ROLE", "ENDS IN", "WORKERS")
-        for one in found:
-            left = "never" if one.left_ms is None else format_duration(one.left_ms)
+        for entry in entries:
+            expiry = "never" if entry.left_ms is None else format_duration(entry.left_ms)
             table.add_row(
-                one.name, one.role, left if one.state == "valid" else one.state, ", ".join(one.workers)
+                entry.name,
+                entry.role,
+                expiry if entry.state == "valid" else entry.state,
+                ", ".join(entry.workers),
             )
-        return table if found else "no invitations; to make one: raftctl cluster invite NAME --role ROLE"
+        return table if entries else "no invitations; to make one: raftctl cluster invite NAME --role ROLE"
 
     rows = [
         {
-            "name": one.name,
-            "role": one.role,
-            "expires_in_ms": one.left_ms,
-            "state": one.state,
-            "workers": list(one.workers),
+            "name": entry.name,
+            "role": entry.role,
+            "expires_in_ms": entry.left_ms,
+            "state": entry.state,
+            "workers": list(entry.workers),
         }
-        for one in found
+        for entry in entries
     ]
-    emit(options, rows, [one.name for one in found], draw)
+    emit(options, rows, [entry.name for entry in entries], render)
 
 
-def _allowed(kinds: Sequence[str] | None) -> Sequence[str] | None:
+def _parse_allow(kinds: Sequence[str] | None) -> Sequence[str] | None:
     """Return the kinds of tasks that ``--allow`` names; None if the option was not given."""
     check_kinds(kinds or ())
     return [kind for kind in kinds if kind != ALLOW_NONE] if kinds else None

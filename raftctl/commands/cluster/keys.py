@@ -20,8 +20,8 @@ from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.security import join_file
 
 TIMEOUT_S = 30.0
-PAUSE_S = 0.2
-STEP_S = 8.0
+POLL_INTERVAL_S = 0.2
+STEP_TIMEOUT_S = 8.0
 """The timeout of one request. The leader waits up to 5 s for a node that hangs, and only then names it."""
 
 
@@ -36,55 +36,55 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl cluster renew-key
       raftctl --join-file m1.join cluster renew-key --timeout 5m
     """
-    stored = ""
+    certificates = ""
 
-    async def lacks() -> str:
-        nonlocal stored
-        step = await client.admin.renew_key(stored, timeout_s=STEP_S)
+    async def poll() -> str:
+        nonlocal certificates
+        step = await client.admin.renew_key(certificates, timeout_s=STEP_TIMEOUT_S)
         if client.cluster:  # copy the members' files from their hosts
-            await Launcher(ClusterDirectory(client.cluster)).look()
-        stored = _store(options, client, step.certificates)
+            await Launcher(ClusterDirectory(client.cluster)).refresh()
+        certificates = _save_certificates(options, client, step.certificates)
         if step.ended:
             return ""
-        if not step.missing and stored != step.certificates:
+        if not step.missing and certificates != step.certificates:
             raise CliError(
                 f"{find_join_file(options)} is a copy of a member's file, and stops working with the next step",
                 "continue on a member with its own file, or with the file that this writes: "
                 "raftctl cluster invite NAME --role operator",
             )
-        waiting = "".join(f"; waiting for {name}: {why}" for name, why in step.missing.items())
+        waiting = "".join(f"; waiting for {name}: {reason}" for name, reason in step.missing.items())
         return f"the old key is still accepted{waiting}"
 
     with progress(options) as show:
-        await Poller(options.timeout_s(TIMEOUT_S), show).until(lacks, interval_s=PAUSE_S)
+        await Poller(options.timeout_s(TIMEOUT_S), show).until(poll, interval_s=POLL_INTERVAL_S)
     # The removed machine may have added a member or an invitation before the end, so show all of them.
-    members = {one.name: one.address for one in (await client.admin.members()).members}
+    members = {entry.name: entry.address for entry in (await client.admin.members()).members}
     invitations = await client.admin.invitations()  # several can have the same name
-    invited = {one.name: one.role for one in invitations}
+    roles = {entry.name: entry.role for entry in invitations}
     lines = (
         "replaced the signing key and the cluster's token; check that you know all who still have access",
         *(f"  member {name} at {address}" for name, address in members.items()),
-        *(f"  invitation {one.name} ({one.role}), {one.state}" for one in invitations),
+        *(f"  invitation {entry.name} ({entry.role}), {entry.state}" for entry in invitations),
     )
-    emit(options, {"members": members, "invitations": invited}, members, lambda: "\n".join(lines))
+    emit(options, {"members": members, "invitations": roles}, members, lambda: "\n".join(lines))
     if not options.for_scripts:
         notify(options, "copies of members' files do not work any more: copy them again")
         notify(options, "files of persons and workers have only the old key, but connected workers stay")
         notify(options, "try: raftctl cluster update-file FILE...")
 
 
-def _store(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
+def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
     """Write the certificates to the join files that no member writes. Return those in the file of this command."""
     if client.cluster:
         directory = ClusterDirectory(client.cluster)
         with interrupts.interruptible(), lock_cluster(directory.name, options.timeout_s()):
             join_files.refresh_invitation(directory, directory.require())
     path = find_join_file(options)
-    own = join_file.read(path)
-    if own.role == join_file.MEMBER or own.signing_certificates == certificates:
-        return own.signing_certificates
+    credentials = join_file.read(path)
+    if credentials.role == join_file.MEMBER or credentials.signing_certificates == certificates:
+        return credentials.signing_certificates
     with attach_filename(path):
-        join_file.write(path, replace(own, signing_certificates=certificates), replace=True)
+        join_file.write(path, replace(credentials, signing_certificates=certificates), replace=True)
     return certificates
 
 
@@ -100,15 +100,17 @@ async def update_file(
     Examples:
       raftctl cluster update-file anna.join farm.join
     """
-    own, found = join_file.read(find_join_file(options)), await client.admin.members()
+    credentials, membership = join_file.read(find_join_file(options)), await client.admin.members()
     contents = {path: join_file.read(path) for path in files}
-    for path, one in contents.items():
-        if one.role == join_file.MEMBER or one.cluster_id != own.cluster_id:
+    for path, content in contents.items():
+        if content.role == join_file.MEMBER or content.cluster_id != credentials.cluster_id:
             raise UsageError(
                 f"{path} is not an invitation to this cluster", "leave it out; a member updates its own file"
             )
-    for path, one in contents.items():
-        updated = replace(one, members=format_members(found), signing_certificates=found.certificates)
+    for path, content in contents.items():
+        updated = replace(
+            content, members=format_members(membership), signing_certificates=membership.certificates
+        )
         with attach_filename(path):
             join_file.write(path, updated, replace=True)
     names = [str(path) for path in contents]

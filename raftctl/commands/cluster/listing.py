@@ -24,9 +24,9 @@ async def list_(options: GlobalOptions) -> None:
       raftctl cluster list
       raftctl cluster list -o name
     """
-    rows = await asyncio.gather(*map(_list_row, cluster_names()))
+    rows = await asyncio.gather(*map(_build_list_row, cluster_names()))
 
-    def draw() -> Any:
+    def render() -> Any:
         table = views.style.make_table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
@@ -41,7 +41,7 @@ async def list_(options: GlobalOptions) -> None:
             )
         return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
 
-    emit(options, rows, [row["name"] for row in rows], draw)
+    emit(options, rows, [row["name"] for row in rows], render)
 
 
 async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name = None) -> None:
@@ -51,27 +51,27 @@ async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name =
       raftctl cluster info
       raftctl cluster info test -o json
     """
-    found = await _info(ClusterDirectory(options.cluster_name()), client)
+    data = await _collect_info(ClusterDirectory(options.cluster_name()), client)
 
-    def draw() -> str:
-        node_options = ", ".join(f"{key} {_plain(value)}" for key, value in found["options"].items())
+    def render() -> str:
+        node_options = ", ".join(f"{key} {_format_value(value)}" for key, value in data["options"].items())
         lines = [
-            f"{found['cluster']}  {found['state']}  leader {found['leader'] or 'none'}  id {found['cluster_id']}",
-            f"  created {found['created_at']}  {node_options}",
-            f"  files {found['directory']}",
+            f"{data['cluster']}  {data['state']}  leader {data['leader'] or 'none'}  id {data['cluster_id']}",
+            f"  created {data['created_at']}  {node_options}",
+            f"  files {data['directory']}",
             *(
                 f"  {node['id']}  {node['address']}  {node['state']}"
                 + (f"  pid {node['pid']}" if node["pid"] else "")
                 + f"  store {node['store_id']}"
-                for node in found["nodes"]
+                for node in data["nodes"]
             ),
         ]
         return "\n".join(lines)
 
-    emit(options, found, [found["cluster"]], draw)
+    emit(options, data, [data["cluster"]], render)
 
 
-async def _list_row(name: str) -> dict[str, Any]:
+async def _build_list_row(name: str) -> dict[str, Any]:
     directory = ClusterDirectory(name)
     row: dict[str, Any] = {
         "name": name,
@@ -91,7 +91,7 @@ async def _list_row(name: str) -> dict[str, Any]:
             "created_at": None,
             "old_version": False,
         }
-    await Launcher(directory).look()
+    await Launcher(directory).refresh()
     states = [directory.state(node) for node in record.names]
     return {
         **row,
@@ -103,9 +103,9 @@ async def _list_row(name: str) -> dict[str, Any]:
     }
 
 
-async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
+async def _collect_info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
     record = directory.require()
-    await Launcher(directory).look()
+    await Launcher(directory).refresh()
     options, leader = record.options, find_leader((await client.admin.node_infos()).values())
     return {
         "cluster": directory.name,
@@ -127,7 +127,7 @@ async def _info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, A
     }
 
 
-def _plain(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
     if isinstance(value, list):

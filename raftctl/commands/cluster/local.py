@@ -43,7 +43,7 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
 
 @contextmanager
 def open_launcher(
-    options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, again: str = ""
+    options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, resume_hint: str = ""
 ) -> Iterator[Launcher]:
     """Yield the launcher of the local cluster, and show its progress. Raises the errors of `local_directory`.
 
@@ -64,9 +64,9 @@ def open_launcher(
                 moved,
             )
     except StartFailed as failure:
-        for one in [one for one in failure.failures if one.log_lines][:MAX_LOG_TAILS]:
-            print_error("\n  ".join((f"last log lines of {one.node}:", *one.log_lines)))
+        for error in [error for error in failure.failures if error.log_lines][:MAX_LOG_TAILS]:
+            print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        notify(options, f"interrupted; to go on: {again or format_command(options.argv)}")
+        notify(options, f"interrupted; to go on: {resume_hint or format_command(options.argv)}")
         raise

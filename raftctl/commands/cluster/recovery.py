@@ -63,22 +63,24 @@ async def recover(
                 f"the data directories of {record.name} are on its hosts, below ~/.local/state/raftd",
                 "stop it, copy them to one machine, and type there: raftd recover DIR... --into FILE",
             )
-        directories = _directories(directory, record, [node for node in lost.split(",") if node])
+        directories = _find_surviving_stores(directory, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
         arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
         launcher.progress("reading the disks")
         with interrupts.interruptible():
             code, stdout, stderr = raftd()[arguments].run(retcode=None)
         if code:
-            raise _error(code, stdout, stderr)
-    found = json.loads(stdout)
-    found["last_at"] = format_iso(found.pop("last_date_ms"))
-    emit(options, found, [] if dry_run else [str(into)], lambda: found["text"])
+            raise _parse_error(code, stdout, stderr)
+    report = json.loads(stdout)
+    report["last_at"] = format_iso(report.pop("last_date_ms"))
+    emit(options, report, [] if dry_run else [str(into)], lambda: report["text"])
     if not dry_run:
         notify(options, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")
 
 
-def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]) -> list[str]:
+def _find_surviving_stores(
+    directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]
+) -> list[str]:
     """Return the data directories that are left. No node may run, because it could change them."""
     record.require_nodes(lost)
     running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
@@ -86,25 +88,25 @@ def _directories(directory: ClusterDirectory, record: ClusterRecord, lost: Colle
         raise CliError(
             f"these nodes still run: {', '.join(running)}", f"raftctl cluster stop {directory.name}"
         )
-    found = []
+    paths = []
     for node in record.nodes:
         if node.name in lost:
             continue
         if directory.has_store(node.name):
-            found.append(str(directory.data(node.name)))
+            paths.append(str(directory.data(node.name)))
         elif not node.worker:
             raise CliError(
                 f"{node.name} has no data directory",
                 f"add it to the lost nodes: --lost {','.join([*lost, node.name])}",
             )
-    if not found:
+    if not paths:
         raise CliError(
             "no data directory is left, so nothing can be recovered", "raftctl cluster up NAME --from FILE"
         )
-    return found
+    return paths
 
 
-def _error(code: int, stdout: str, stderr: str) -> CliError:
+def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
     """Return the error that raftd has printed as JSON."""
     try:
         error = decode(stdout.encode(), LastError)

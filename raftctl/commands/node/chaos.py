@@ -39,8 +39,8 @@ async def partition(
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
-    await _add_cuts(options, client, directory, partitions.partition(chosen, record.names), clear=True)
+    names = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
+    await _add_cuts(options, client, directory, partitions.partition(names, record.names), clear=True)
 
 
 @app.command()
@@ -55,8 +55,8 @@ async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = await resolve_local_nodes(options, client, record, nodes)
-    await _add_cuts(options, client, directory, partitions.isolate(chosen, record.names))
+    names = await resolve_local_nodes(options, client, record, nodes)
+    await _add_cuts(options, client, directory, partitions.isolate(names, record.names))
 
 
 @app.command()
@@ -75,12 +75,13 @@ async def cut(
       raftctl chaos cut leader n3
     """
     directory = local_directory(options)
-    one, other = [
-        await resolve_local_node(options, client, directory.require(), word) for word in (sender, receiver)
+    source, target = [
+        await resolve_local_node(options, client, directory.require(), selector)
+        for selector in (sender, receiver)
     ]
-    if one == other:
-        raise UsageError(f"{one} cannot be cut off from itself", "raftctl chaos cut n1 n2")
-    await _add_cuts(options, client, directory, [(one, other)])
+    if source == target:
+        raise UsageError(f"{source} cannot be cut off from itself", "raftctl chaos cut n1 n2")
+    await _add_cuts(options, client, directory, [(source, target)])
 
 
 @app.command()
@@ -100,14 +101,16 @@ async def heal(
     """
     directory = local_directory(options)
     record = directory.require()
-    chosen = await resolve_local_nodes(options, client, record, nodes or [])
+    names = await resolve_local_nodes(options, client, record, nodes or [])
     try:
-        before = _active_cuts(directory)
+        previous = _read_active_cuts(directory)
     except CorruptState:
-        before = []  # `heal` without nodes replaces the damaged file
-    check_leader_alias(nodes or [], partitions.find_isolated(before, record.names), "cut off", "heal", chosen)
-    partitions.update_cuts(directory, remove=partitions.isolate(chosen, record.names), clear=not chosen)
-    await _report(options, client, directory, before)
+        previous = []  # `heal` without nodes replaces the damaged file
+    check_leader_alias(
+        nodes or [], partitions.find_isolated(previous, record.names), "cut off", "heal", names
+    )
+    partitions.update_cuts(directory, remove=partitions.isolate(names, record.names), clear=not names)
+    await _report_cuts(options, client, directory, previous)
 
 
 async def _add_cuts(
@@ -136,43 +139,43 @@ async def _add_cuts(
             f"note: no group has a majority of the {len(members)} members, so the cluster accepts nothing now; "
             "to connect them again: raftctl heal",
         )
-    await _report(options, client, directory)
+    await _report_cuts(options, client, directory)
 
 
-def _active_cuts(directory: ClusterDirectory) -> list[Cut]:
+def _read_active_cuts(directory: ClusterDirectory) -> list[Cut]:
     return sorted(directory.read_partitions()) if directory.require().options.fault_injection else []
 
 
-async def _report(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, before: Collection[Cut] = ()
+async def _report_cuts(
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, previous: Collection[Cut] = ()
 ) -> None:
-    """Print which connections are cut now, and "healed" if one of the cuts in `before` is gone."""
-    record, pairs = directory.require(), _active_cuts(directory)
+    """Print which connections are cut now, and "healed" if one of the cuts in `previous` is gone."""
+    record, cuts = directory.require(), _read_active_cuts(directory)
     # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
     running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
-    answers = await asyncio.gather(
+    responses = await asyncio.gather(
         *(probe_node(client, node.name if node.worker else node.address, timeout_s) for node in running)
     )
-    infos = {info.name: info for info in answers if info is not None}
-    silent = [name for name in record.names if name not in infos]
-    groups = partitions.find_exact_groups(pairs, record.names) if pairs else None
-    shown = [{"from": sender, "to": receiver} for sender, receiver in pairs]
+    infos = {info.name: info for info in responses if info is not None}
+    unreachable = [name for name in record.names if name not in infos]
+    groups = partitions.find_exact_groups(cuts, record.names) if cuts else None
+    rows = [{"from": sender, "to": receiver} for sender, receiver in cuts]
     nodes = [
         {
             "id": name,
             "answers": name in infos,
             "fault_injection": infos[name].fault_injection if name in infos else None,
-            "cuts": [one for one in shown if name in one.values()],
+            "cuts": [row for row in rows if name in row.values()],
         }
         for name in record.names
     ]
-    value = {"cluster": record.name, "cuts": shown, "groups": groups, "nodes": nodes, "silent": silent}
-    text = "healed; " if set(before).difference(pairs) else ""
+    payload = {"cluster": record.name, "cuts": rows, "groups": groups, "nodes": nodes, "silent": unreachable}
+    text = "healed; " if set(previous).difference(cuts) else ""
     text += (
-        f"{'partitioned' if groups else 'cut'}: {partitions.format_cuts(pairs, record.names)}"
-        if pairs
+        f"{'partitioned' if groups else 'cut'}: {partitions.format_cuts(cuts, record.names)}"
+        if cuts
         else "no cuts"
     )
-    text += f"  (silent: {', '.join(silent)})" if silent else ""
-    output.emit(options, value, [f"{sender}->{receiver}" for sender, receiver in pairs], lambda: text)
+    text += f"  (silent: {', '.join(unreachable)})" if unreachable else ""
+    output.emit(options, payload, [f"{sender}->{receiver}" for sender, receiver in cuts], lambda: text)

@@ -27,7 +27,7 @@ async def list_(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl node list
       raftctl node list -o wide
     """
-    view, rows = await _look(options, client)
+    view, rows = await _fetch_nodes(options, client)
     wide = options.format is OutputFormat.WIDE
     output.emit(
         options, list(rows.values()), rows, lambda: views.nodes.render_table(rows.values(), view, wide=wide)
@@ -42,14 +42,14 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
       raftctl node info n1
       raftctl node info leader -o json
     """
-    _, rows = await _look(options, client)
+    _, rows = await _fetch_nodes(options, client)
     name = await resolve_node(client, node)
     if name not in rows:
         raise CliError(f"there is no node {name!r}", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
     output.emit(options, rows[name], [name], lambda: views.nodes.format_details(rows[name]))
 
 
-async def _look(
+async def _fetch_nodes(
     options: GlobalOptions, client: AsyncClient
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
     """Return the state of the cluster (None if no node of a local cluster answers), and a row for each node."""

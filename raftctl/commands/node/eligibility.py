@@ -39,7 +39,7 @@ async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
         name: await client.admin.set_eligibility(name, "cordoned")
         for name in await resolve_nodes(client, nodes)
     }
-    _report(options, "cordoned", running)
+    _report_eligibility(options, "cordoned", running)
 
 
 @app.command()
@@ -49,7 +49,7 @@ async def uncordon(
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="NODE", help="A node like n1, or leader.")
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="All nodes, and those that join later.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="All nodes, and those that join later.")] = False,
 ) -> None:
     """Give cordoned or drained nodes new tasks again.
 
@@ -59,23 +59,23 @@ async def uncordon(
       raftctl node uncordon n2 n3
       raftctl node uncordon --all
     """
-    if every == bool(nodes):
+    if all_ == bool(nodes):
         raise UsageError("name the nodes, or use --all", "raftctl node uncordon --all")
-    if every:  # first the setting: otherwise, a node that joins in between would stay cordoned
+    if all_:  # first the setting: otherwise, a node that joins in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
     rows = (await client.status(recent_count=0)).nodes
-    held = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
-    names = await resolve_nodes(client, nodes) if nodes else held
-    check_leader_alias(nodes or [], held, "cordoned", "node uncordon", names)
-    if every:
-        leaving = [one.workers for one in await client.admin.invitations() if one.state == "withdrawn"]
+    cordoned = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
+    names = await resolve_nodes(client, nodes) if nodes else cordoned
+    check_leader_alias(nodes or [], cordoned, "cordoned", "node uncordon", names)
+    if all_:
+        leaving = [entry.workers for entry in await client.admin.invitations() if entry.state == "withdrawn"]
         names = [name for name in names if not any(name in workers for workers in leaving)]
     running = {name: await client.admin.set_eligibility(name, "ready") for name in names}
-    if every:
+    if all_:
         text = f"{', '.join(names) or 'no other node'} and new nodes get new tasks now"
         output.emit(options, [{"node": name, "eligibility": "ready"} for name in names], names, lambda: text)
     else:
-        _report(options, "ready", running)
+        _report_eligibility(options, "ready", running)
 
 
 @app.command()
@@ -103,14 +103,14 @@ async def drain(
     if wait and any(running.values()):
         timeout_s = options.timeout_s(math.inf)
         try:
-            await _until_empty(options, client, names, timeout_s)
+            await _wait_until_drained(options, client, names, timeout_s)
         except errors.WaitTimedOut:
             raise errors.WaitTimedOut(
                 f"timed out after {timeout_s:g} s; tasks still run on {', '.join(names)}, and the drain continues",
                 f"raftctl node drain {' '.join(names)}",
             ) from None
         running = dict.fromkeys(names, 0)
-    _report(options, "draining", running)
+    _report_eligibility(options, "draining", running)
 
 
 @app.command()
@@ -155,24 +155,24 @@ async def label(
     """
     set_: dict[str, str] = {}
     remove: list[str] = []
-    for word in labels:
-        key, equals, value = word.partition("=")
+    for arg in labels:
+        key, equals, value = arg.partition("=")
         if equals and key:
             set_[key] = value
-        elif not equals and word.endswith("-") and len(word) > 1:
-            remove.append(word.removesuffix("-"))
+        elif not equals and arg.endswith("-") and len(arg) > 1:
+            remove.append(arg.removesuffix("-"))
         else:
             raise UsageError(
-                f"{word!r} is not a label: write K=V to set one, K- to remove it",
+                f"{arg!r} is not a label: write K=V to set one, K- to remove it",
                 f"raftctl node label {node} gpu=yes zone-",
             )
     name = await resolve_node(client, node)
-    after = await client.admin.set_labels(name, set_=set_, remove=remove)
+    updated = await client.admin.set_labels(name, set_=set_, remove=remove)
     hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # every node has them
-    shown = " ".join(f"{key}={after[key]}" for key in sorted(after.keys() - hidden)) or "no labels"
+    text = " ".join(f"{key}={updated[key]}" for key in sorted(updated.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a number, but is a name
-        shown += f"; it offers {pluralize(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
-    output.emit(options, {"node": name, "labels": after}, [name], lambda: f"{name}: {sanitize(shown)}")
+        text += f"; it offers {pluralize(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
+    output.emit(options, {"node": name, "labels": updated}, [name], lambda: f"{name}: {sanitize(text)}")
 
 
 @asynccontextmanager
@@ -181,50 +181,50 @@ async def drain_for_restart(
 ) -> AsyncIterator[None]:
     """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
     # If this command is killed, the file tells the next one that no operator has drained the node.
-    note = directory.node(name) / "drained-for-restart"
+    marker = directory.node(name) / "drained-for-restart"
     rows = (await client.status(recent_count=0)).nodes
-    own = ("ready", "draining") if note.exists() else ("ready",)
-    was_ready = any(row.name == name and row.eligibility in own for row in rows)
+    ready_states = ("ready", "draining") if marker.exists() else ("ready",)
+    was_ready = any(row.name == name and row.eligibility in ready_states for row in rows)
     try:
         if was_ready:
-            note.touch()
+            marker.touch()
             await client.admin.set_eligibility(name, "draining")
-        await _until_empty(options, client, [name], math.inf)
+        await _wait_until_drained(options, client, [name], math.inf)
         yield
     finally:
         if was_ready:
             await client.admin.set_eligibility(name, "ready")
-        note.unlink(missing_ok=True)
+        marker.unlink(missing_ok=True)
 
 
-async def _until_empty(
+async def _wait_until_drained(
     options: GlobalOptions, client: AsyncClient, names: Sequence[str], timeout_s: float
 ) -> None:
     """Wait until no task runs on these nodes or is reserved there. Print how many are left when that changes."""
-    before = ""
+    last_text = ""
 
-    async def lacks() -> str:
-        nonlocal before
+    async def poll() -> str:
+        nonlocal last_text
         try:
             status = await client.status(recent_count=0)
         except errors.Unavailable as error:  # `Poller` would try again, and without --timeout forever
             raise CliError(error.message, error.try_, error.exit_code) from error
-        left = {row.name: row.reserved for row in status.nodes if row.name in names}
-        for name in left:  # count tasks, not slots: one task may occupy several
-            left[name] += len({row.task_id for row in status.executing if row.node == name})
-        text = ", ".join(f"{name}: {count} left" for name, count in left.items() if count)
-        if text and before not in ("", text):
+        remaining = {row.name: row.reserved for row in status.nodes if row.name in names}
+        for name in remaining:  # count tasks, not slots: one task may occupy several
+            remaining[name] += len({row.task_id for row in status.executing if row.node == name})
+        text = ", ".join(f"{name}: {count} left" for name, count in remaining.items() if count)
+        if text and last_text not in ("", text):
             output.notify(options, text)
-        before = text
+        last_text = text
         return text
 
-    await Poller(timeout_s).until(lacks, interval_s=DRAIN_POLL_S)
+    await Poller(timeout_s).until(poll, interval_s=DRAIN_POLL_S)
 
 
-def _report(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:
+def _report_eligibility(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:
     """Print the new eligibility of nodes. `running` says how many tasks still run on each of them."""
 
-    def line(name: str, count: int) -> str:
+    def describe(name: str, count: int) -> str:
         if eligibility == "ready":
             return f"{name} gets new tasks again"
         if eligibility == "draining":
@@ -233,6 +233,6 @@ def _report(options: GlobalOptions, eligibility: str, running: dict[str, int]) -
             f", but finishes {pluralize(count, 'running task')}" if count else ""
         )
 
-    values = [{"node": name, "eligibility": eligibility, "running": count} for name, count in running.items()]
-    text = "\n".join(line(name, count) for name, count in running.items())
-    output.emit(options, output.unwrap_single(values), running, lambda: text)
+    rows = [{"node": name, "eligibility": eligibility, "running": count} for name, count in running.items()]
+    text = "\n".join(describe(name, count) for name, count in running.items())
+    output.emit(options, output.unwrap_single(rows), running, lambda: text)

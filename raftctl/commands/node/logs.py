@@ -62,8 +62,8 @@ def print_log(path: Path, lines: int) -> int:
         text = path.read_bytes()
     except FileNotFoundError:
         return 0
-    shown = text.splitlines(keepends=True)[-lines:] if lines else [text]
-    show_log(b"".join(shown).decode("utf-8", errors="replace"))
+    tail = text.splitlines(keepends=True)[-lines:] if lines else [text]
+    show_log(b"".join(tail).decode("utf-8", errors="replace"))
     return len(text)
 
 
@@ -73,7 +73,7 @@ async def follow_log(path: Path, position: int) -> None:
         try:
             with path.open("rb") as file:
                 file.seek(position)
-                while _is_at(path, file):
+                while _is_same_file(path, file):
                     await asyncio.sleep(FOLLOW_POLL_S)
                     show_log(file.read().decode("utf-8", errors="replace"))
                 show_log(file.read().decode("utf-8", errors="replace"))
@@ -82,7 +82,7 @@ async def follow_log(path: Path, position: int) -> None:
         position = 0
 
 
-def _is_at(path: Path, file: BinaryIO) -> bool:
+def _is_same_file(path: Path, file: BinaryIO) -> bool:
     """Return whether an open file still has this path. A rotation renames it."""
     try:
         return path.stat().st_ino == os.fstat(file.fileno()).st_ino

@@ -40,7 +40,7 @@ from raftd.errors import ExitCode
 from raftd.security import join_file
 
 TIMEOUT_S = 60.0
-BY_HAND_TIMEOUT_S = 600.0
+MANUAL_TIMEOUT_S = 600.0
 """How long to wait for a node that a person starts."""
 
 KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the files of the removed node.")]
@@ -50,7 +50,7 @@ Force = Annotated[
         "--force", help="Replace a member and delete its files even if some of its blobs lack copies."
     ),
 ]
-At = Annotated[
+Address = Annotated[
     str | None,
     typer.Option(
         "--at",
@@ -79,7 +79,7 @@ async def add(
         str | None,
         typer.Option("--replace", metavar="OLD", help="Remove OLD when the new node becomes a voter."),
     ] = None,
-    at: At = None,
+    at: Address = None,
     force: Force = False,
     keep_data: KeepData = False,
 ) -> None:
@@ -101,8 +101,8 @@ async def add(
         raise UsageError("--learner and --replace cannot be combined", "only one of them")
     if force and replaced is None:
         raise UsageError("--force needs --replace", "leave out --force")
-    words = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
-    _check_new_node(options, name, at, words)
+    subcommand = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
+    _check_new_node(options, name, at, subcommand)
     if worker:
         await _add_worker(options, client, name or "")
     else:
@@ -119,7 +119,7 @@ async def replace(
         str, typer.Argument(metavar="OLD", help="The node to remove: a name, or the word 'leader'.")
     ],
     new: Annotated[str | None, typer.Argument(metavar="NEW", help="The name of the new node.")] = None,
-    at: At = None,
+    at: Address = None,
     force: Force = False,
     keep_data: KeepData = False,
 ) -> None:
@@ -152,12 +152,12 @@ async def promote(options: GlobalOptions, client: AsyncClient, node: Node) -> No
     await membership.check_member(client, members, name)
     promoted = [name] if membership.explain_non_voter(members, name) else []
     if promoted:
-        with _changing(options, f"node promote {name}") as (_, wait):
-            members = await membership.promote_member(client, wait, name)
-    value = {"cluster": client.cluster, "promoted": promoted, "voters": _voters(members)}
-    text = f"{name} is a voter now; {_voters_text(members)}" if promoted else f"{name} is already a voter"
-    output.emit(options, value, [name], lambda: text)
-    _note_even_voters(options, members)
+        with _begin_change(options, f"node promote {name}") as (_, poller):
+            members = await membership.promote_member(client, poller, name)
+    payload = {"cluster": client.cluster, "promoted": promoted, "voters": _voter_names(members)}
+    text = f"{name} is a voter now; {_format_voters(members)}" if promoted else f"{name} is already a voter"
+    output.emit(options, payload, [name], lambda: text)
+    _warn_even_voters(options, members)
 
 
 @app.command()
@@ -183,17 +183,17 @@ async def remove(
       raftctl node remove n2
       raftctl node remove n2 --keep-data
     """
-    local_nodes = _local_nodes(options)
+    local_nodes = _read_local_nodes(options)
     name, members = await membership.resolve_node(client, node), await client.admin.members()
     local = local_nodes.get(name)
     is_worker = local.worker if local else await membership.is_worker(client, name)
     if not local and not is_worker:
         await membership.check_member(client, members, name)
-    words = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
-    with _changing(options, words) as (launcher, wait):
+    subcommand = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
+    with _begin_change(options, subcommand) as (launcher, poller):
         if not is_worker:
-            wake = find_endpoints(options.cluster, options.address).wake
-            members = await membership.remove_member(client, wait, name, force=force, wake=wake)
+            start_hint = find_endpoints(options.cluster, options.address).wake
+            members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
             if not members.leads and not force:
                 raise await client.admin.why_no_leader()
@@ -203,46 +203,46 @@ async def remove(
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.probe_node(client, name)):
-                advice = f"stop raftd there, then {_command(options, words)}; or lock it out with --force"
-                raise CliError(f"the worker {name} is running at {info.address}", advice, ExitCode.REJECTED)
+                hint = f"stop raftd there, then {_command(options, subcommand)}; or lock it out with --force"
+                raise CliError(f"the worker {name} is running at {info.address}", hint, ExitCode.REJECTED)
             if force:
-                await _lock_out(options, client, wait, name)
+                await _lock_out(options, client, poller, name)
             if is_dead or not force:
-                await membership.remove_worker(client, wait, name, is_dead=is_dead)
-        lacking = (
+                await membership.remove_worker(client, poller, name, is_dead=is_dead)
+        deficit = (
             membership.ReplicaDeficit()
             if is_worker or force
-            else await membership.decommission(client, wait, name)
+            else await membership.decommission(client, poller, name)
         )
-        kept = (
-            await launcher.remove(name, keep_data=keep_data or lacking.blob_count > 0)
+        kept_dir = (
+            await launcher.remove(name, keep_data=keep_data or deficit.blob_count > 0)
             if launcher and local
             else None
         )
-    value = {
+    payload = {
         "cluster": client.cluster,
         "removed": [name],
-        "data_dir": kept and str(kept),
-        "lacking_blobs": lacking.blob_count,
-        "lacking_outputs": lacking.output_count,
-        "voters": _voters(members),
+        "data_dir": kept_dir and str(kept_dir),
+        "lacking_blobs": deficit.blob_count,
+        "lacking_outputs": deficit.output_count,
+        "voters": _voter_names(members),
     }
-    by_hand = "" if local or is_worker else "; stop it now, and never start it again"
-    output.emit(options, value, [name], lambda: f"removed {name}{by_hand}; {_voters_text(members)}")
-    _note_kept_files(options, name, kept, lacking.blob_count)
-    _note_lacking_output(options, "" if is_worker else name, lacking.output_count)
-    _note_even_voters(options, members)
-    _note_old_secrets(options, "" if is_worker else name)
+    suffix = "" if local or is_worker else "; stop it now, and never start it again"
+    output.emit(options, payload, [name], lambda: f"removed {name}{suffix}; {_format_voters(members)}")
+    _warn_kept_files(options, name, kept_dir, deficit.blob_count)
+    _warn_missing_output(options, "" if is_worker else name, deficit.output_count)
+    _warn_even_voters(options, members)
+    _warn_stale_secrets(options, "" if is_worker else name)
     if force:
         await report_node_schedules(options, client, (name,))
 
 
-async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, name: str) -> None:
+async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller, name: str) -> None:
     """Lock out a worker, and say how to withdraw its invitation."""
-    invitations = await client.admin.invitations(timeout_s=wait.remaining_s)
-    invitation = next((one.name for one in invitations if name in one.workers), "NAME")
+    invitations = await client.admin.invitations(timeout_s=poller.remaining_s)
+    invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that has never registered
-        await client.admin.forget_node(name, force=True, timeout_s=wait.remaining_s)
+        await client.admin.forget_node(name, force=True, timeout_s=poller.remaining_s)
     output.notify(
         options,
         f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
@@ -253,18 +253,18 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, wait: Poller, n
 # --- new nodes -------------------------------------------------------------------------------------------------------
 
 
-def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, words: str) -> None:
-    """Raise UsageError if the name or the address of a new node is missing or wrong. `words` are the command."""
+def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, subcommand: str) -> None:
+    """Raise UsageError if the name or the address of a new node is missing or wrong. `subcommand` are the command."""
     if name == "":  # usually from a shell variable that is not set
-        raise UsageError("the name of the new node is empty", format_command([*words.split(), "NAME"]))
+        raise UsageError("the name of the new node is empty", format_command([*subcommand.split(), "NAME"]))
     if options.address is None and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
     if name is None and (
-        options.address is not None or any(node.ssh for node in _local_nodes(options).values())
+        options.address is not None or any(node.ssh for node in _read_local_nodes(options).values())
     ):
-        same = "; NAME may be the old name" * words.startswith("node replace")
+        suffix = "; NAME may be the old name" * subcommand.startswith("node replace")
         raise UsageError(
-            "a node on another machine needs a name", format_command([*words.split(), "NAME"]) + same
+            "a node on another machine needs a name", format_command([*subcommand.split(), "NAME"]) + suffix
         )
     if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
         raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
@@ -282,21 +282,25 @@ async def _add_member(
     keep_data: bool,
 ) -> None:
     """Add a voter or a learner. Without a `name`, the launcher chooses one."""
-    began_s, local_nodes, members = time.monotonic(), _local_nodes(options), await client.admin.members()
+    started_s, local_nodes, members = (
+        time.monotonic(),
+        _read_local_nodes(options),
+        await client.admin.members(),
+    )
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
     keeps_name = replaced == name
     old = (
         ""
         if replaced is None or keeps_name
-        else await _old_member(client, members, local_nodes, replaced, name)
+        else await _resolve_replaced(client, members, local_nodes, replaced, name)
     )
     if keeps_name and not local_nodes:
-        at = at or _former_address(members, name)
+        at = at or _find_old_address(members, name)
         if not at:
             await membership.check_member(client, members, name)
-    words = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
-    words += (
+    subcommand = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
+    subcommand += (
         " --learner" * learner
         + " --force" * force
         + " --keep-data" * keep_data
@@ -304,58 +308,60 @@ async def _add_member(
     )
     address = at or f"{name}:{DEFAULT_PORT}"
     if keeps_name:
-        members = await _free_name(options, client, words, name, address, force=force, keep_data=keep_data)
+        members = await _release_name(
+            options, client, subcommand, name, address, force=force, keep_data=keep_data
+        )
     if not local_nodes and not members.member(name):
         file = _write_join_file(options, name, address, members)
         if not await membership.probe_node(client, address):
-            _say_how_to_start(options, name, file, is_again=keeps_name)
-    async with _starting(options, words, name, old=old) as (launcher, wait, node):
+            _print_start_steps(options, name, file, reuses_name=keeps_name)
+    async with _begin_add(options, subcommand, name, old=old) as (launcher, poller, node):
         name, address = (node.name, node.address) if node else (name, address)
-        added = await membership.add_member(
-            client, wait, name, address, learner=learner, old=old, force=force, is_own=node is not None
+        result = await membership.add_member(
+            client, poller, name, address, learner=learner, old=old, force=force, managed=node is not None
         )
-        lacking = membership.ReplicaDeficit()
+        deficit = membership.ReplicaDeficit()
         if old and not force:
-            lacking = await membership.decommission(client, wait, old, name)
-        kept = (
-            await launcher.remove(old, keep_data=keep_data or lacking.blob_count > 0)
+            deficit = await membership.decommission(client, poller, old, name)
+        kept_dir = (
+            await launcher.remove(old, keep_data=keep_data or deficit.blob_count > 0)
             if launcher and old in local_nodes
             else None
         )
-    role, took_s = "learner" if learner else "voter", time.monotonic() - began_s
-    value = {
+    role, elapsed_s = "learner" if learner else "voter", time.monotonic() - started_s
+    payload = {
         "cluster": client.cluster,
         "node": name,
-        "store_id": added.store_id,
+        "store_id": result.store_id,
         "address": address,
         "role": role,
-        "index": added.index,
+        "index": result.index,
         "replaced": name if keeps_name else old or None,
-        "data_dir": kept and str(kept),
-        "lacking_blobs": lacking.blob_count,
-        "lacking_outputs": lacking.output_count,
-        "voters": _voters(added.members),
-        "elapsed_ms": round(took_s * 1000),
+        "data_dir": kept_dir and str(kept_dir),
+        "lacking_blobs": deficit.blob_count,
+        "lacking_outputs": deficit.output_count,
+        "voters": _voter_names(result.members),
+        "elapsed_ms": round(elapsed_s * 1000),
     }
-    instead = f" in place of {old}" if old else ""
-    text = f"added {name}{instead} as a {role} in {took_s:.1f} s; {_voters_text(added.members)}"
-    output.emit(options, value, [name], lambda: text)
-    _note_kept_files(options, old, kept, lacking.blob_count)
-    _note_lacking_output(options, old, lacking.output_count)
-    _note_old_secrets(options, old)
+    suffix = f" in place of {old}" if old else ""
+    text = f"added {name}{suffix} as a {role} in {elapsed_s:.1f} s; {_format_voters(result.members)}"
+    output.emit(options, payload, [name], lambda: text)
+    _warn_kept_files(options, old, kept_dir, deficit.blob_count)
+    _warn_missing_output(options, old, deficit.output_count)
+    _warn_stale_secrets(options, old)
     if not learner:
-        _note_even_voters(options, added.members)
+        _warn_even_voters(options, result.members)
 
 
-def _say_how_to_start(options: GlobalOptions, name: str, file: Path, *, is_again: bool) -> None:
-    empty = ", with an empty data directory" * is_again
+def _print_start_steps(options: GlobalOptions, name: str, file: Path, *, reuses_name: bool) -> None:
+    suffix = ", with an empty data directory" * reuses_name
     output.notify(
         options,
-        f"copy {file} to the machine of {name}, and type there{empty}:\n  raftd run --join-file {file}",
+        f"copy {file} to the machine of {name}, and type there{suffix}:\n  raftd run --join-file {file}",
     )
 
 
-def _former_address(members: Membership, name: str) -> str | None:
+def _find_old_address(members: Membership, name: str) -> str | None:
     """Return the address of a member that gets a new store. If an interrupted command has removed it, read its file."""
     if (member := members.member(name)) is not None:
         return member.address
@@ -363,10 +369,10 @@ def _former_address(members: Membership, name: str) -> str | None:
     return join_file.read(path).address if path.exists() else None
 
 
-async def _free_name(
+async def _release_name(
     options: GlobalOptions,
     client: AsyncClient,
-    words: str,
+    subcommand: str,
     name: str,
     address: str,
     *,
@@ -378,7 +384,7 @@ async def _free_name(
     A node with an empty disk has forgotten its votes and its log, so it must never get the old store id. It joins as a
     learner with a new one. Both cannot be members at once, because blobs and output are found by the node's name.
     """
-    members, local_nodes = await client.admin.members(), _local_nodes(options)
+    members, local_nodes = await client.admin.members(), _read_local_nodes(options)
     old, local = members.member(name), local_nodes.get(name)
     if keep_data:
         raise UsageError(
@@ -391,50 +397,50 @@ async def _free_name(
     if (local and not local.joined) or (old and old.promote and is_up):
         return members  # an interrupted command has done this already
     if is_up:
-        advice = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
-        raise CliError(f"{name} is up, and has its data", advice, ExitCode.REJECTED)
+        hint = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
+        raise CliError(f"{name} is up, and has its data", hint, ExitCode.REJECTED)
     if not local_nodes:  # do this first: it fails if the join file of this command cannot add members
-        _write_join_file(options, name, address, members, is_again=True)
-    with _changing(options, words, BY_HAND_TIMEOUT_S) as (launcher, wait):
-        wake = find_endpoints(options.cluster, options.address).wake
+        _write_join_file(options, name, address, members, reuses_name=True)
+    with _begin_change(options, subcommand, MANUAL_TIMEOUT_S) as (launcher, poller):
+        start_hint = find_endpoints(options.cluster, options.address).wake
         if force:  # a cluster without a quorum could not add the new node
-            answering, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
-            membership.check_quorum_without(name, members, answering, wake)
-        members = await membership.remove_member(client, wait, name, force=force, wake=wake)
+            reachable, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
+            membership.check_quorum_without(name, members, reachable, start_hint)
+        members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         if (
             launcher
             and not force
-            and (lacking := (await membership.decommission(client, wait, name)).blob_count)
+            and (deficit := (await membership.decommission(client, poller, name)).blob_count)
         ):
             raise CliError(
-                f"{name} is removed, but its files are kept: {lacking} of its blobs have too few copies elsewhere",
-                f"raftctl doctor, then repeat the command; to delete the files: {_command(options, words)} --force",
+                f"{name} is removed, but its files are kept: {deficit} of its blobs have too few copies elsewhere",
+                f"raftctl doctor, then repeat the command; to delete the files: {_command(options, subcommand)} --force",
                 ExitCode.REJECTED,
             )
         if launcher:
             await launcher.wipe(name)
-        await membership.wait_for_name_release(client, wait, name)
+        await membership.wait_for_name_release(client, poller, name)
     return members
 
 
-async def _old_member(
-    client: AsyncClient, members: Membership, local_nodes: Mapping[str, NodeRecord], word: str, new: str
+async def _resolve_replaced(
+    client: AsyncClient, members: Membership, local_nodes: Mapping[str, NodeRecord], selector: str, new: str
 ) -> str:
     """Return the member that the node `new` is going to replace; empty if an earlier command has done all of that."""
     for node in local_nodes.values():
         # Continue an interrupted command. Its old node may be removed by now, and then another node leads.
-        if node.replaces and word in (node.replaces, membership.LEADER) and new in (node.name, ""):
+        if node.replaces and selector in (node.replaces, membership.LEADER) and new in (node.name, ""):
             return node.replaces
-    if members.member(new) and not members.member(word):
+    if members.member(new) and not members.member(selector):
         return ""
-    old = await membership.resolve_node(client, word)
+    old = await membership.resolve_node(client, selector)
     await membership.check_member(client, members, old)
     return old
 
 
 async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) -> None:
     """Wait until a new worker can run tasks. Without a `name`, the launcher chooses one."""
-    began_s, local_nodes = time.monotonic(), _local_nodes(options)
+    started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.probe_node(client, name):
         invite = _command(options, "cluster invite workers --role worker")
@@ -443,68 +449,72 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
             f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
         )
-    words = f"node add {name} --worker" if name else "node add --worker"
-    async with _starting(options, words, name, worker=True) as (_, wait, node):
-        info = await membership.wait_for_worker(client, wait, node.name if node else name)
-    took_s = time.monotonic() - began_s
-    value = {
+    subcommand = f"node add {name} --worker" if name else "node add --worker"
+    async with _begin_add(options, subcommand, name, worker=True) as (_, poller, node):
+        info = await membership.wait_for_worker(client, poller, node.name if node else name)
+    elapsed_s = time.monotonic() - started_s
+    payload = {
         "cluster": client.cluster,
         "node": info.name,
         "store_id": info.store_id,
         "address": info.address,
         "role": "worker",
-        "elapsed_ms": round(took_s * 1000),
+        "elapsed_ms": round(elapsed_s * 1000),
     }
-    output.emit(options, value, [info.name], lambda: f"added {info.name} as a worker in {took_s:.1f} s")
+    output.emit(options, payload, [info.name], lambda: f"added {info.name} as a worker in {elapsed_s:.1f} s")
 
 
 @asynccontextmanager
-async def _starting(
-    options: GlobalOptions, words: str, name: str, *, worker: bool = False, old: str = ""
+async def _begin_add(
+    options: GlobalOptions, subcommand: str, name: str, *, worker: bool = False, old: str = ""
 ) -> AsyncIterator[tuple[Launcher | None, Poller, NodeRecord | None]]:
-    """Do the same as `_changing`. On a local cluster, also start the new node first, and yield its record."""
-    timeout_s = TIMEOUT_S if options.address is None else BY_HAND_TIMEOUT_S
-    with _changing(options, words, timeout_s) as (launcher, wait):
+    """Do the same as `_begin_change`. On a local cluster, also start the new node first, and yield its record."""
+    timeout_s = TIMEOUT_S if options.address is None else MANUAL_TIMEOUT_S
+    with _begin_change(options, subcommand, timeout_s) as (launcher, poller):
         if launcher is None:
-            yield None, wait, None
+            yield None, poller, None
             return
         async with launcher.add(name, worker=worker, old=old) as node:
 
-            def progress(missing: str) -> None:
-                launcher.check_runs(node.name)  # do not wait for a node whose process has ended
-                launcher.progress(missing)
+            def progress(message: str) -> None:
+                launcher.check_alive(node.name)  # do not wait for a node whose process has ended
+                launcher.progress(message)
 
-            wait.progress = progress
-            yield launcher, wait, node
+            poller.progress = progress
+            yield launcher, poller, node
 
 
 def _write_join_file(
-    options: GlobalOptions, name: str, address: str, members: Membership, *, is_again: bool = False
+    options: GlobalOptions, name: str, address: str, members: Membership, *, reuses_name: bool = False
 ) -> Path:
     """Write the join file of a new member, and return its path. If the command is repeated, the file exists already.
 
-    With `is_again`, replace the file of an earlier member with this name, which contains its store id.
+    With `reuses_name`, replace the file of an earlier member with this name, which contains its store id.
 
     Raises:
         UsageError: the command does not use the join file of a member.
         CliError: there is another file with this name.
     """
-    path, own_path = Path(f"{name}.join"), find_join_file(options)
-    own = join_file.read(own_path)
-    if own.role != join_file.MEMBER:
-        problem = f"{own_path} has no key to sign the certificate of a new node"
+    path, template_path = Path(f"{name}.join"), find_join_file(options)
+    template = join_file.read(template_path)
+    if template.role != join_file.MEMBER:
+        problem = f"{template_path} has no key to sign the certificate of a new node"
         raise UsageError(problem, "the join file of a member")
-    others = tuple(word for word in format_members(members) if not word.startswith(f"{name}="))
-    content = own.for_new_member(name, address, others or format_members(members))
-    found = join_file.read(path) if path.exists() else None
-    if found is not None and msgspec.structs.replace(found, members=content.members) == content:
+    peers = tuple(peer for peer in format_members(members) if not peer.startswith(f"{name}="))
+    content = template.for_new_member(name, address, peers or format_members(members))
+    existing = join_file.read(path) if path.exists() else None
+    if existing is not None and msgspec.structs.replace(existing, members=content.members) == content:
         return path
-    if found is not None:
-        if not is_again or (found.cluster_id, found.role, found.name) != (own.cluster_id, own.role, name):
+    if existing is not None:
+        if not reuses_name or (existing.cluster_id, existing.role, existing.name) != (
+            template.cluster_id,
+            template.role,
+            name,
+        ):
             raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
         output.notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
     with attach_filename(path):
-        join_file.write(path, content, replace=found is not None)
+        join_file.write(path, content, replace=existing is not None)
     return path
 
 
@@ -512,8 +522,8 @@ def _write_join_file(
 
 
 @contextmanager
-def _changing(
-    options: GlobalOptions, words: str, timeout_s: float = TIMEOUT_S
+def _begin_change(
+    options: GlobalOptions, subcommand: str, timeout_s: float = TIMEOUT_S
 ) -> Iterator[tuple[Launcher | None, Poller]]:
     """Yield the launcher (None for other machines) and the time limit of a change. If it ends early, say how to go on.
 
@@ -522,44 +532,44 @@ def _changing(
             lead then: repeating ``node remove leader`` would remove a second node.
         timeout_s: the default of ``--timeout``.
     """
-    again = _command(options, words)
-    wait = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
+    resume_hint = _command(options, subcommand)
+    make_poller = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
     try:
         if options.address is None:
-            with open_launcher(options, timeout_s, again=again) as launcher:
-                yield launcher, wait(launcher.progress)
+            with open_launcher(options, timeout_s, resume_hint=resume_hint) as launcher:
+                yield launcher, make_poller(launcher.progress)
         else:
             with output.progress(options) as progress:
-                yield None, wait(progress)
+                yield None, make_poller(progress)
     except (errors.WaitTimedOut, errors.OutcomeUnknown) as error:
-        error.try_ = again
+        error.try_ = resume_hint
         raise
     except asyncio.CancelledError:
         if options.address is not None:  # `open_launcher` prints the same for a local cluster
-            output.notify(options, f"interrupted; to go on: {again}")
+            output.notify(options, f"interrupted; to go on: {resume_hint}")
         raise
 
 
-def _local_nodes(options: GlobalOptions) -> dict[str, NodeRecord]:
+def _read_local_nodes(options: GlobalOptions) -> dict[str, NodeRecord]:
     """Return the nodes of the local cluster by name; none if the command line has chosen addresses or a join file."""
     nodes = local_directory(options).require().nodes if options.address is None else ()
     return {node.name: node for node in nodes}
 
 
-def _command(options: GlobalOptions, words: str) -> str:
+def _command(options: GlobalOptions, subcommand: str) -> str:
     """Return a raftctl command to suggest, with the ``--address`` of this command. `output` adds ``-c`` if needed."""
-    return f"raftctl {words}" + (f" --address {options.address}" if options.address is not None else "")
+    return f"raftctl {subcommand}" + (f" --address {options.address}" if options.address is not None else "")
 
 
-def _voters(members: Membership) -> list[str]:
+def _voter_names(members: Membership) -> list[str]:
     return [member.name for member in members.voters]
 
 
-def _voters_text(members: Membership) -> str:
-    return f"{'voter' if len(members.voters) == 1 else 'voters'}: {', '.join(_voters(members))}"
+def _format_voters(members: Membership) -> str:
+    return f"{'voter' if len(members.voters) == 1 else 'voters'}: {', '.join(_voter_names(members))}"
 
 
-def _note_old_secrets(options: GlobalOptions, removed: str) -> None:
+def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
     if removed and not options.for_scripts:
         renew = _command(options, "cluster renew-key")
         output.notify(
@@ -567,32 +577,32 @@ def _note_old_secrets(options: GlobalOptions, removed: str) -> None:
         )
 
 
-def _note_even_voters(options: GlobalOptions, members: Membership) -> None:
+def _warn_even_voters(options: GlobalOptions, members: Membership) -> None:
     if (size := len(members.voters)) % 2 == 0:
-        survive = f"{size} voters survive the loss of {(size - 1) // 2}"
-        output.notify(options, f"note: {survive}, like a cluster of {size - 1}; use an odd number")
+        tolerance = f"{size} voters survive the loss of {(size - 1) // 2}"
+        output.notify(options, f"note: {tolerance}, like a cluster of {size - 1}; use an odd number")
 
 
-def _note_lacking_output(options: GlobalOptions, name: str, count: int | None) -> None:
+def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -> None:
     if name and count != 0:
-        what = (
+        problem = (
             f"could not hand over the output of up to {count} of the attempts"
             if count
             else "has not handed over the output of tasks"
         )
         output.notify(
-            options, f"note: {name} {what}; only the copies that other nodes have can still be read"
+            options, f"note: {name} {problem}; only the copies that other nodes have can still be read"
         )
 
 
-def _note_kept_files(options: GlobalOptions, name: str, kept: Path | None, lacking_count: int) -> None:
-    if lacking_count:
+def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, blob_count: int) -> None:
+    if blob_count:
         output.notify(
             options,
-            f"note: {lacking_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
+            f"note: {blob_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
             f"{_command(options, 'doctor')} finds no such blobs",
         )
-    if kept is not None:
+    if kept_dir is not None:
         output.notify(
-            options, f"note: the files of {name} are still in {kept}; never start a node on them again"
+            options, f"note: the files of {name} are still in {kept_dir}; never start a node on them again"
         )

@@ -17,28 +17,32 @@ Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1
 
 
 async def resolve_local_nodes(
-    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, words: Sequence[str]
+    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selectors: Sequence[str]
 ) -> list[str]:
     """Return the nodes of a local cluster that these words name. Raises CliError (exit code 3) for an unknown name."""
     return [
         record.node(name).name
-        for name in await resolve_nodes(client, words, options.timeout_s(PROBE_TIMEOUT_S))
+        for name in await resolve_nodes(client, selectors, options.timeout_s(PROBE_TIMEOUT_S))
     ]
 
 
 async def resolve_local_node(
-    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, word: str
+    options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selector: str
 ) -> str:
     """Return the one node of a local cluster that this word names. Raises UsageError if it names several."""
-    names = await resolve_local_nodes(options, client, record, [word])
+    names = await resolve_local_nodes(options, client, record, [selector])
     if len(names) > 1:
-        problem = f"{word} names {len(names)} nodes, but this command takes one"
+        problem = f"{selector} names {len(names)} nodes, but this command takes one"
         raise UsageError(problem, "run it once for each node")
     return names[0]
 
 
 def check_leader_alias(
-    words: Sequence[str], affected: Sequence[str], state: str, command: str, chosen: Sequence[str] = ()
+    selectors: Sequence[str],
+    candidates: Sequence[str],
+    state: str,
+    command: str,
+    resolved: Sequence[str] = (),
 ) -> None:
     """Refuse the word ``leader`` if it does not name the node that the user probably means.
 
@@ -50,15 +54,15 @@ def check_leader_alias(
         affected: the nodes that the command could change: for ``node resume``, the paused ones.
         state: how the message describes these nodes, for example ``paused``.
         command: the command to suggest, without names of nodes.
-        chosen: the nodes that `words` name, if known.
+        chosen: the nodes that `selectors` name, if known.
 
     Raises:
-        UsageError: the leader is not in `affected`. The message names the nodes that are.
+        UsageError: the leader is not in `candidates`. The message names the nodes that are.
     """
-    names_leader = any(LEADER in word.split(",") for word in words)
-    if names_leader and affected and set(affected).isdisjoint(chosen):
-        be = "is" if len(affected) == 1 else "are"
+    uses_alias = any(LEADER in selector.split(",") for selector in selectors)
+    if uses_alias and candidates and set(candidates).isdisjoint(resolved):
+        verb = "is" if len(candidates) == 1 else "are"
         raise UsageError(
-            f"the leader is not {state}, but {', '.join(affected)} {be}",
-            shlex.join(["raftctl", *command.split(), *affected]),
+            f"the leader is not {state}, but {', '.join(candidates)} {verb}",
+            shlex.join(["raftctl", *command.split(), *candidates]),
         )

@@ -26,7 +26,9 @@ async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved
       raftctl node start n2 n3
     """
     with open_launcher(options, START_TIMEOUT_S, moved=moved) as launcher:
-        check_leader_alias(nodes, _in_state(launcher, "down", "paused"), "down or paused", "node start")
+        check_leader_alias(
+            nodes, _filter_by_state(launcher, "down", "paused"), "down or paused", "node start"
+        )
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")
 
@@ -95,33 +97,33 @@ async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
       raftctl node resume n2 n3
     """
     with open_launcher(options) as launcher:
-        check_leader_alias(nodes, _in_state(launcher, "paused"), "paused", "node resume")
+        check_leader_alias(nodes, _filter_by_state(launcher, "paused"), "paused", "node resume")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
 
 
-def _in_state(launcher: Launcher, *words: str) -> list[str]:
+def _filter_by_state(launcher: Launcher, *states: str) -> list[str]:
     """Return the names of the nodes whose process is in one of these states."""
     directory = launcher.directory
-    return [name for name in directory.require().names if directory.status(name).label in words]
+    return [name for name in directory.require().names if directory.status(name).label in states]
 
 
 async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str], verb: str) -> None:
     """Start nodes, and print which have started even if others fail."""
-    outcome = await launcher.start_nodes(names)
-    failed = [failure.node for failure in outcome.failures]
+    result = await launcher.start_nodes(names)
+    failed = [failure.node for failure in result.failures]
     if running := [name for name in names if name not in failed]:
-        _report(options, running, outcome.started, verb, "already running")
+        _report(options, running, result.started, verb, "already running")
     if failed:
-        raise NodesFailed(outcome.failures)
+        raise NodesFailed(result.failures)
 
 
 def _report(
-    options: GlobalOptions, names: Sequence[str], done: Sequence[str], verb: str, otherwise: str
+    options: GlobalOptions, names: Sequence[str], changed: Sequence[str], verb: str, noop_reason: str
 ) -> None:
     """Print which nodes were changed, and which were already in the wanted state. The latter is not an error."""
-    left = ", ".join(name for name in names if name not in done)
-    if left and done:
-        output.notify(options, f"{left}: {otherwise}")
-    text = f"{verb} {', '.join(done)}" if done else f"{left}: {otherwise}"
-    output.emit(options, {"cluster": options.cluster_name(), verb: list(done)}, done, lambda: text)
+    unchanged = ", ".join(name for name in names if name not in changed)
+    if unchanged and changed:
+        output.notify(options, f"{unchanged}: {noop_reason}")
+    text = f"{verb} {', '.join(changed)}" if changed else f"{unchanged}: {noop_reason}"
+    output.emit(options, {"cluster": options.cluster_name(), verb: list(changed)}, changed, lambda: text)

@@ -46,7 +46,9 @@ async def pool(
         list[str] | None, typer.Argument(metavar="-- OPTION", help="For sbatch, or for each kubectl.")
     ] = None,
     *,
-    most: Annotated[int, _option("--max", "N", "Have at most N allocations, each with one worker.", min=1)],
+    max_size: Annotated[
+        int, _option("--max", "N", "Have at most N allocations, each with one worker.", min=1)
+    ],
     slots: Annotated[int, _option("--slots", "N", "Slots (cores) of each worker.", min=1, max=1024)] = 1,
     mem: Annotated[str, _option("--mem", "64G", "Memory of each worker.")] = "",
     gpus: Annotated[int, _option("--gpus", "N", "GPUs of each worker.", min=0, max=MAX_GPUS)] = 0,
@@ -78,7 +80,7 @@ async def pool(
       raftctl pool slurm cpu --max 100 --slots 64 -- --time=8:00:00
       raftctl pool kubernetes gpu --max 8 --gpus 1 --image example.org/raft
     """
-    engine = _engine(system, submit, list_, cancel)
+    engine = _build_engine(system, submit, list_, cancel)
     is_slurm = ENGINES[system] is SLURM
     if not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
@@ -87,27 +89,29 @@ async def pool(
     if inherit_env and not is_slurm:
         raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
     limits_ms = (
-        time_limit and _ms("--time-limit", time_limit),
+        time_limit and _parse_positive_ms("--time-limit", time_limit),
         is_slurm and parse_slurm_time_ms(engine_options or ()),
     )
-    workers = WorkerSpec(
+    spec = WorkerSpec(
         pool=name,
-        file=_join_file(worker_file or "workers.join") if is_slurm else worker_file or "raft-workers",
+        file=_resolve_join_file(worker_file or "workers.join") if is_slurm else worker_file or "raft-workers",
         slots=slots,
         memory_mib=parse_memory_mib(mem) if mem else 0,
         gpus=gpus,
-        labels={**_labels(label or []), **({MEMORY_LABEL: mem} if mem else {}), POOL_LABEL: name},
-        idle_timeout_ms=_ms("--idle-timeout", idle_timeout),
+        labels={**_parse_labels(label or []), **({MEMORY_LABEL: mem} if mem else {}), POOL_LABEL: name},
+        idle_timeout_ms=_parse_positive_ms("--idle-timeout", idle_timeout),
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
         withheld=find_withheld_variables(inherit_env or (), engine_options or ()) if is_slurm else (),
     )
-    allocations = EngineClient(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
-    loop = PoolLoop(options, client, allocations, workers, most, _ms("--interval", interval) / 1000)
+    engine_client = EngineClient(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
+    loop = PoolLoop(
+        options, client, engine_client, spec, max_size, _parse_positive_ms("--interval", interval) / 1000
+    )
     await (loop.dry_run() if dry_run else loop.run())
 
 
-def _engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
+def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
     if system not in ENGINES:
         raise UsageError(f"{system!r} is not slurm or kubernetes", "raftctl pool slurm NAME --max 10")
     engine = ENGINES[system]
@@ -118,21 +122,21 @@ def _engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
     return replace(engine, list=list_ or engine.list)
 
 
-def _ms(option: str, text: str) -> int:
+def _parse_positive_ms(option: str, text: str) -> int:
     if not (ms := parse_duration_ms(text)):
         raise UsageError(f"{option} must be longer than 0", f"{option} 5m")
     return ms
 
 
-def _labels(words: list[str]) -> dict[str, str]:
-    labels = dict(parse_pair("--label", word) for word in words)
-    if taken := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
-        raise UsageError(f"the pool sets the label {min(taken)} itself", "choose another name")
+def _parse_labels(args: list[str]) -> dict[str, str]:
+    labels = dict(parse_pair("--label", arg) for arg in args)
+    if reserved := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
+        raise UsageError(f"the pool sets the label {min(reserved)} itself", "choose another name")
     check_labels(labels.items())
     return labels
 
 
-def _join_file(text: str) -> str:
+def _resolve_join_file(text: str) -> str:
     """Return the absolute path of the workers' join file. It need not exist here: compute nodes may have their own."""
     path = Path(text).absolute()
     if path.exists() and (role := join_file.read(path).role) != join_file.WORKER:

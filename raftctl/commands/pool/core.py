@@ -20,7 +20,7 @@ MAX_PENDING = 4
 MAX_FAILURES = 3
 """The pool ends after this many allocations in a row whose worker never joined, or could not run their tasks."""
 
-_SLOW_ANSWER_S = 30.0
+_POLL_SLACK_S = 30.0
 
 
 class Plan(NamedTuple):
@@ -52,10 +52,10 @@ class Pool:
         failed: the allocations that have ended in a row and were of no use, by id.
     """
 
-    def __init__(self, name: str, most: int, poll_interval_s: float) -> None:
-        self._name, self._most, self._look_s = name, most, poll_interval_s
-        self._looked_s = 0.0
-        self._expected: dict[str, UnprovenAllocation] = {}
+    def __init__(self, name: str, max_size: int, poll_interval_s: float) -> None:
+        self._name, self._max_size, self._poll_interval_s = name, max_size, poll_interval_s
+        self._last_poll_s = 0.0
+        self._unproven: dict[str, UnprovenAllocation] = {}
         self._task_ids: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
@@ -66,34 +66,34 @@ class Pool:
 
     def observe_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
         """Take in the present nodes of the cluster. `now_s` is from a monotonic clock."""
-        if now_s - self._looked_s > self._look_s + _SLOW_ANSWER_S:
+        if now_s - self._last_poll_s > self._poll_interval_s + _POLL_SLACK_S:
             # This process was paused, or the cluster was down. Workers may have joined and left in this time.
-            self._expected.clear()
-        self._looked_s = now_s
-        own = [node for node in nodes if node.labels.get(POOL_LABEL) == self._name]
-        self.workers = [node for node in own if node.health == "up"]
+            self._unproven.clear()
+        self._last_poll_s = now_s
+        pool_nodes = [node for node in nodes if node.labels.get(POOL_LABEL) == self._name]
+        self.workers = [node for node in pool_nodes if node.health == "up"]
         if self.workers:
             self.kinds = tuple(sorted({kind for node in self.workers for kind in node.kinds}))
-            version, *others = {node.labels.get(PYTHON_LABEL) for node in self.workers}
-            self.labels = {PYTHON_LABEL: version} if version and not others else {}
-        by_ticket = {node.labels.get(TICKET_LABEL): node for node in own}
-        for allocation, expected in tuple(self._expected.items()):
-            if (node := by_ticket.get(expected.ticket)) is not None:
-                expected.has_joined = True
+            version, *other_versions = {node.labels.get(PYTHON_LABEL) for node in self.workers}
+            self.labels = {PYTHON_LABEL: version} if version and not other_versions else {}
+        by_ticket = {node.labels.get(TICKET_LABEL): node for node in pool_nodes}
+        for allocation, entry in tuple(self._unproven.items()):
+            if (node := by_ticket.get(entry.ticket)) is not None:
+                entry.has_joined = True
                 if _is_busy(node):
-                    self._note_success(allocation)
+                    self._record_success(allocation)
 
-    def _note_success(self, allocation: str) -> None:
-        del self._expected[allocation]
+    def _record_success(self, allocation: str) -> None:
+        del self._unproven[allocation]
         self.failed.clear()
 
     def record_submitted(self, allocation: str, ticket: str) -> None:
         """Expect a worker with this ticket."""
-        self._expected[allocation] = UnprovenAllocation(ticket, self._task_ids)
+        self._unproven[allocation] = UnprovenAllocation(ticket, self._task_ids)
 
     def record_cancelled(self, allocation: str) -> None:
         """Do not expect the worker of this allocation any more."""
-        self._expected.pop(allocation, None)
+        self._unproven.pop(allocation, None)
 
     @property
     def should_abort(self) -> bool:
@@ -101,7 +101,7 @@ class Pool:
         return len(self.failed) >= MAX_FAILURES
 
     def plan(
-        self, listed: Mapping[str, bool], missing: int, task_ids: AbstractSet[str] = frozenset()
+        self, allocations: Mapping[str, bool], demand: int, task_ids: AbstractSet[str] = frozenset()
     ) -> Plan:
         """Return what to do now. Read the list first, then the nodes, then the demand.
 
@@ -113,20 +113,20 @@ class Pool:
             task_ids: the first waiting task of each class that they could run.
         """
         self._task_ids = task_ids
-        for allocation, expected in tuple(self._expected.items()):
-            if expected.has_joined and not expected.task_ids <= task_ids:
-                self._note_success(allocation)  # it may have run short tasks between two looks
-            elif allocation not in listed:
-                self.failed[allocation] = self._expected.pop(allocation)
-        waiting = tuple(allocation for allocation, waits in listed.items() if waits)
-        if not missing or self.should_abort:
+        for allocation, entry in tuple(self._unproven.items()):
+            if entry.has_joined and not entry.task_ids <= task_ids:
+                self._record_success(allocation)  # it may have run short tasks between two looks
+            elif allocation not in allocations:
+                self.failed[allocation] = self._unproven.pop(allocation)
+        pending = tuple(allocation for allocation, is_pending in allocations.items() if is_pending)
+        if not demand or self.should_abort:
             # With more workers than started allocations, the list is out of date. Cancelling could end running tasks.
-            return Plan(cancel=waiting if len(self.workers) <= len(listed) - len(waiting) else ())
+            return Plan(cancel=pending if len(self.workers) <= len(allocations) - len(pending) else ())
         # A list that lacks allocations, for example because of a wrong --list, must not lift the maximum.
-        count = max(len(listed), len(self.workers))
+        count = max(len(allocations), len(self.workers))
         # An idle worker counts like one that is starting. If it does not take the tasks, another one would not either.
-        coming = count - sum(map(_is_busy, self.workers))
-        return Plan(max(0, min(missing - coming, self._most - count, MAX_PENDING - len(waiting))))
+        spare = count - sum(map(_is_busy, self.workers))
+        return Plan(max(0, min(demand - spare, self._max_size - count, MAX_PENDING - len(pending))))
 
 
 def _is_busy(node: NodeRow) -> bool:

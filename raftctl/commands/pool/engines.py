@@ -20,8 +20,8 @@ from raftctl.errors import CliError, UsageError
 from raftd.base.config import NODE_STOP_S
 
 COMMAND_TIMEOUT_S = 120
-_NOT_FOUND = 127
-_WAITING = ("PENDING", "PD", "PEND", "Q", "QUEUED")
+_EXIT_NOT_FOUND = 127
+_PENDING_STATES = ("PENDING", "PD", "PEND", "Q", "QUEUED")
 """What Slurm, LSF and PBS call an allocation that has not started."""
 _POD_USER = 10001
 
@@ -50,44 +50,44 @@ class WorkerSpec(Record):
     image: str = ""
     withheld: tuple[str, ...] = ()
 
-    def command(self, join_file: str) -> str:
+    def build_command(self, join_file: str) -> str:
         """Return the line of a shell that becomes one worker. It finds out itself which GPUs it was given."""
         # Unlike `unset`, env also removes exported functions and names such as a.b. After exec, no shell is left whose
         # variables a task could read in /proc.
-        env = ["env", *(word for name in self.withheld for word in ("-u", name))] if self.withheld else []
-        words = ["exec", *env, "raftd", "run", "--join-file", join_file, "--slots", str(self.slots)]
-        words += [word for name, value in self.labels.items() for word in ("--label", f"{name}={value}")]
+        env = ["env", *(arg for name in self.withheld for arg in ("-u", name))] if self.withheld else []
+        argv = ["exec", *env, "raftd", "run", "--join-file", join_file, "--slots", str(self.slots)]
+        argv += [arg for name, value in self.labels.items() for arg in ("--label", f"{name}={value}")]
         for option, ms in (("--idle-timeout", self.idle_timeout_ms), ("--time-limit", self.time_limit_ms)):
-            words += [option, f"{-(-ms // 1000)}s"] if ms else []
-        return shlex.join(words)
+            argv += [option, f"{-(-ms // 1000)}s"] if ms else []
+        return shlex.join(argv)
 
 
-def _script(workers: WorkerSpec) -> str:
-    name = JOB_PREFIX + workers.pool
+def _render_batch_script(spec: WorkerSpec) -> str:
+    name = JOB_PREFIX + spec.pool
     lines = [
         "#!/usr/bin/env bash",  # dash would not pass the function `module` on
         f"#SBATCH --job-name={name} --output={name}-%j.out",  # for a wrapper that --submit names
         "#SBATCH --nodes=1 --ntasks=1 --no-requeue",
-        f"#SBATCH --cpus-per-task={workers.slots}",
+        f"#SBATCH --cpus-per-task={spec.slots}",
     ]
-    lines += [f"#SBATCH --mem={workers.memory_mib}M"] if workers.memory_mib else []
-    lines += [f"#SBATCH --gres=gpu:{workers.gpus}"] if workers.gpus else []
-    lines += [f"#SBATCH --time={-(-workers.time_limit_ms // 60_000)}"] if workers.time_limit_ms else []
+    lines += [f"#SBATCH --mem={spec.memory_mib}M"] if spec.memory_mib else []
+    lines += [f"#SBATCH --gres=gpu:{spec.gpus}"] if spec.gpus else []
+    lines += [f"#SBATCH --time={-(-spec.time_limit_ms // 60_000)}"] if spec.time_limit_ms else []
     # Compute nodes usually see the same files, but nothing activates a virtual environment there.
     lines.append(f'PATH={shlex.quote(str(Path(sys.executable).parent))}:"$PATH"')
-    return "\n".join((*lines, workers.command(workers.file), ""))
+    return "\n".join((*lines, spec.build_command(spec.file), ""))
 
 
-def _manifest(workers: WorkerSpec) -> str:
-    limits = {"memory": f"{workers.memory_mib}Mi"} if workers.memory_mib else {}
-    limits |= {"nvidia.com/gpu": str(workers.gpus)} if workers.gpus else {}
+def _render_manifest(spec: WorkerSpec) -> str:
+    limits = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
+    limits |= {"nvidia.com/gpu": str(spec.gpus)} if spec.gpus else {}
     # The files of a secret belong to root and others can read them, but a join file must be private.
     copy = "install -m 600 /mnt/join/workers.join /tmp/workers.join"
     container = {
         "name": "worker",
-        "image": workers.image,
-        "command": ["sh", "-c", f"{copy} && {workers.command('/tmp/workers.join')}"],
-        "resources": {"requests": {"cpu": str(workers.slots)}, "limits": limits},
+        "image": spec.image,
+        "command": ["sh", "-c", f"{copy} && {spec.build_command('/tmp/workers.join')}"],
+        "resources": {"requests": {"cpu": str(spec.slots)}, "limits": limits},
         "volumeMounts": [{"name": "join", "mountPath": "/mnt/join", "readOnly": True}],
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
@@ -100,14 +100,14 @@ def _manifest(workers: WorkerSpec) -> str:
         "securityContext": {**user, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [container],
         # If the secret is missing, the pod must fail. Otherwise it would wait for ever, and the pool would say nothing.
-        "volumes": [{"name": "join", "secret": {"secretName": workers.file, "optional": True}}],
+        "volumes": [{"name": "join", "secret": {"secretName": spec.file, "optional": True}}],
     }
-    labels = {"raft-pool": workers.pool}
+    labels = {"raft-pool": spec.pool}
     # A Job, because Kubernetes does not delete a bare pod that has ended.
     job = {
         "apiVersion": "batch/v1",
         "kind": "Job",
-        "metadata": {"generateName": f"{workers.pool}-", "labels": labels},
+        "metadata": {"generateName": f"{spec.pool}-", "labels": labels},
         "spec": {
             "backoffLimit": 0,
             "ttlSecondsAfterFinished": 3600,
@@ -127,29 +127,29 @@ class Engine(Record):
         cancel: cancels an allocation that has not started.
         check: fails if `submit` would, and starts nothing; empty if there is no such command.
         output: prints the last lines that an allocation has written.
-        without_output: what the user can try if `output` fails.
+        output_hint: what the user can try if `output` fails.
     """
 
-    describe: Callable[[WorkerSpec], str]
+    render: Callable[[WorkerSpec], str]
     submit: str
     list: str
     cancel: str
     check: str
     output: str
-    without_output: str
+    output_hint: str
 
 
 SLURM = Engine(
-    _script,
+    _render_batch_script,
     submit="sbatch --parsable {options} --job-name={name}",
     list="squeue --me --all --noheader --name={name} --format='%i %T'",
     cancel="scancel --state=PENDING {id}",
     check="sbatch --test-only {options} --job-name={name}",
     output="tail -n 3 {name}-{id}.out",
-    without_output="start the pool in a directory that the compute nodes share, and put the join file there",
+    output_hint="start the pool in a directory that the compute nodes share, and put the join file there",
 )
 KUBERNETES = Engine(
-    _manifest,
+    _render_manifest,
     submit="kubectl {options} create -f - -o jsonpath={.metadata.name}",
     list="kubectl {options} get jobs -l raft-pool={name} -o go-template='{{range .items}}"
     "{{if not (or .status.succeeded .status.failed)}}"
@@ -157,17 +157,17 @@ KUBERNETES = Engine(
     cancel="kubectl {options} delete job --ignore-not-found --wait=false {id}",
     check="kubectl {options} create -f - --dry-run=server",
     output="kubectl {options} logs --tail=3 job/{id}",
-    without_output="kubectl {options} describe job/{id}",
+    output_hint="kubectl {options} describe job/{id}",
 )
 ENGINES = {"slurm": SLURM, "kubernetes": KUBERNETES}
 
 
 def parse_slurm_time_ms(options: Sequence[str]) -> int:
     """Return the time limit in these options of ``sbatch``; 0 if there is none."""
-    found = re.findall(r"(?:^| )(?:--time[= ]|-t ?)(?:(\d+)-)?(\d+(?::\d+){0,2})(?= |$)", " ".join(options))
-    if not found:
+    matches = re.findall(r"(?:^| )(?:--time[= ]|-t ?)(?:(\d+)-)?(\d+(?::\d+){0,2})(?= |$)", " ".join(options))
+    if not matches:
         return 0
-    days, parts = found[-1][0], [int(part) for part in found[-1][1].split(":")]
+    days, parts = matches[-1][0], [int(part) for part in matches[-1][1].split(":")]
     # The first number means hours after days or in H:M:S, and minutes otherwise.
     units_s = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
     return 1000 * (
@@ -190,47 +190,47 @@ class EngineClient:
     def __init__(self, engine: Engine, name: str, options: Sequence[str]) -> None:
         self.engine = engine
         self._values = {"name": name, "options": shlex.join(options)}
-        self._have_worked: set[str] = set()
+        self._succeeded: set[str] = set()
 
-    def line(self, template: str, allocation: str = "") -> str:
+    def format_command(self, template: str, allocation: str = "") -> str:
         """Return a command line of the engine as it is run."""
         values = {**self._values, "id": shlex.quote(allocation)}
-        return re.sub(r"\{(name|options|id)\}", lambda found: values[found[1]], template)
+        return re.sub(r"\{(name|options|id)\}", lambda match: values[match[1]], template)
 
-    async def listed(self) -> dict[str, bool]:
+    async def list_allocations(self) -> dict[str, bool]:
         """Return for each allocation whether it waits for its start."""
         rows = [line.split() for line in (await self.run(self.engine.list)).splitlines()]
-        return {row[0]: row[-1].upper() in _WAITING for row in rows if row}
+        return {row[0]: row[-1].upper() in _PENDING_STATES for row in rows if row}
 
-    async def submit(self, workers: WorkerSpec) -> str:
+    async def submit(self, spec: WorkerSpec) -> str:
         """Ask for one worker. Return the id of its allocation."""
-        words = (await self.run(self.engine.submit, stdin=self.engine.describe(workers))).split()
-        if not words:
-            raise CommandFailed(f"`{self.line(self.engine.submit)}` has printed no id")
-        return words[-1].partition(";")[0]  # Slurm may append the name of its cluster
+        fields = (await self.run(self.engine.submit, stdin=self.engine.render(spec))).split()
+        if not fields:
+            raise CommandFailed(f"`{self.format_command(self.engine.submit)}` has printed no id")
+        return fields[-1].partition(";")[0]  # Slurm may append the name of its cluster
 
     async def run(self, template: str, allocation: str = "", stdin: str = "") -> str:
         """Run a command line of the engine, and return its standard output."""
-        line = self.line(template, allocation)
+        command = self.format_command(template, allocation)
         # Without pipefail, `qstat | awk ...` would print an empty list if qstat fails.
-        bash = ("bash", "-o", "pipefail", "-c", line)
+        bash = ("bash", "-o", "pipefail", "-c", command)
         process = await asyncio.create_subprocess_exec(
             *bash, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=build_engine_env(), start_new_session=True
         )
         try:
-            printed = await asyncio.wait_for(process.communicate(os.fsencode(stdin)), COMMAND_TIMEOUT_S)
+            outputs = await asyncio.wait_for(process.communicate(os.fsencode(stdin)), COMMAND_TIMEOUT_S)
         except BaseException as error:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
             if isinstance(error, TimeoutError):
-                raise CommandFailed(f"`{line}` has not ended within {COMMAND_TIMEOUT_S} s") from None
+                raise CommandFailed(f"`{command}` has not ended within {COMMAND_TIMEOUT_S} s") from None
             raise
-        out, err = (one.decode(errors="replace").strip() for one in printed)
-        message = f"`{line}` has failed with exit code {process.returncode}: {err or out}"
-        if process.returncode == _NOT_FOUND and template not in self._have_worked:
+        stdout, stderr = (data.decode(errors="replace").strip() for data in outputs)
+        message = f"`{command}` has failed with exit code {process.returncode}: {stderr or stdout}"
+        if process.returncode == _EXIT_NOT_FOUND and template not in self._succeeded:
             raise UsageError(message, "run the pool where this program is on PATH, such as a login node")
         if process.returncode:
             raise CommandFailed(message)
-        self._have_worked.add(template)
-        return out
+        self._succeeded.add(template)
+        return stdout

@@ -23,7 +23,7 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import RaftdError, Unavailable
 from raftd.scheduler.state.resources import GPUS_LABEL
 
-MAX_PAUSE_S = 900.0
+MAX_BACKOFF_S = 900.0
 
 
 class PoolLoop:
@@ -38,29 +38,32 @@ class PoolLoop:
         self,
         options: GlobalOptions,
         client: AsyncClient,
-        allocations: EngineClient,
-        workers: WorkerSpec,
-        most: int,
+        engine_client: EngineClient,
+        spec: WorkerSpec,
+        max_size: int,
         interval_s: float,
     ) -> None:
-        self._options, self._client, self._allocations, self._workers = options, client, allocations, workers
-        self._engine = allocations.engine
+        self._options, self._client, self._engine_client, self._spec = options, client, engine_client, spec
+        self._engine = engine_client.engine
         self._interval_s = interval_s
-        stay_ms = min(workers.idle_timeout_ms, workers.time_limit_ms or workers.idle_timeout_ms)
-        self._look_s = max(stay_ms, 1000) / 2000
-        self._pool = Pool(workers.pool, most, self._look_s)
-        self._is_checked = False
+        lifetime_ms = min(spec.idle_timeout_ms, spec.time_limit_ms or spec.idle_timeout_ms)
+        self._poll_interval_s = max(lifetime_ms, 1000) / 2000
+        self._pool = Pool(spec.pool, max_size, self._poll_interval_s)
+        self._is_validated = False
         self._unfit: set[str] = set()
 
     async def dry_run(self) -> None:
         """Print what the first round would do, and let the engine check an allocation."""
-        await self._check()
-        plan = await self._plan(await self._allocations.listed())
-        line, text = self._allocations.line(self._engine.submit), self._engine.describe(self._workers)
-        checked = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
-        summary = f"would submit {pluralize(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {checked}"
-        value = {"command": line, "input": text, **plan._asdict()}
-        output.emit(self._options, value, [], lambda: f"{line} <<'END'\n{text}END\n# {summary}")
+        await self._validate_options()
+        plan = await self._plan(await self._engine_client.list_allocations())
+        command, text = (
+            self._engine_client.format_command(self._engine.submit),
+            self._engine.render(self._spec),
+        )
+        verdict = "the engine accepts it" if self._engine.check else "--submit cannot be checked"
+        summary = f"would submit {pluralize(plan.submit, 'allocation')} now, and cancel {len(plan.cancel)}; {verdict}"
+        payload = {"command": command, "input": text, **plan._asdict()}
+        output.emit(self._options, payload, [], lambda: f"{command} <<'END'\n{text}END\n# {summary}")
 
     async def run(self) -> None:
         """Run until Ctrl-C.
@@ -68,86 +71,86 @@ class PoolLoop:
         Raises:
             RaftdError: the engine refuses the options, the workers are of no use, or the cluster refuses the pool.
         """
-        pause_s = self._interval_s
+        delay_s = self._interval_s
         async with background_task(self._watch_nodes()):
             while True:
                 try:
-                    await self._round()
-                    pause_s = self._interval_s
+                    await self._reconcile()
+                    delay_s = self._interval_s
                 except RaftdError as error:
                     if not error.retryable:
                         raise
                     if isinstance(error, CommandFailed):
-                        pause_s = min(2 * pause_s, max(MAX_PAUSE_S, self._interval_s))
-                    again = f"trying again in {format_duration(round(pause_s * 1000))}"
-                    output.print_error(f"{format_time(time.time() * 1000)} {error.message}; {again}")
+                        delay_s = min(2 * delay_s, max(MAX_BACKOFF_S, self._interval_s))
+                    retry = f"trying again in {format_duration(round(delay_s * 1000))}"
+                    output.print_error(f"{format_time(time.time() * 1000)} {error.message}; {retry}")
                 if self._pool.should_abort:
-                    raise await self._why_failed()
-                await asyncio.sleep(pause_s)
+                    raise await self._diagnose_failure()
+                await asyncio.sleep(delay_s)
 
-    async def _round(self) -> None:
-        listed = await self._allocations.listed()
-        if not self._is_checked:
+    async def _reconcile(self) -> None:
+        allocations = await self._engine_client.list_allocations()
+        if not self._is_validated:
             # A pool that starts again may be at the engine's limit of jobs, and would fail the check.
-            if not listed:
-                await self._check()
-            self._is_checked = True
-            self._say("the pool runs. After its end, its workers stay until they are idle")
-        plan = await self._plan(listed)
+            if not allocations:
+                await self._validate_options()
+            self._is_validated = True
+            self._log("the pool runs. After its end, its workers stay until they are idle")
+        plan = await self._plan(allocations)
         for allocation in plan.cancel:
-            await self._allocations.run(self._engine.cancel, allocation)
+            await self._engine_client.run(self._engine.cancel, allocation)
             self._pool.record_cancelled(allocation)
-            self._say(f"cancelled {allocation}, which had not started")
+            self._log(f"cancelled {allocation}, which had not started")
         for _ in range(plan.submit):
             ticket = secrets.token_hex(4)
-            one = replace(self._workers, labels={**self._workers.labels, TICKET_LABEL: ticket})
-            allocation = await self._allocations.submit(one)
+            spec = replace(self._spec, labels={**self._spec.labels, TICKET_LABEL: ticket})
+            allocation = await self._engine_client.submit(spec)
             self._pool.record_submitted(allocation, ticket)
-            self._say(f"submitted {allocation}")
+            self._log(f"submitted {allocation}")
 
-    async def _check(self) -> None:
+    async def _validate_options(self) -> None:
         if self._engine.check:
             try:
-                await self._allocations.run(self._engine.check, stdin=self._engine.describe(self._workers))
+                await self._engine_client.run(self._engine.check, stdin=self._engine.render(self._spec))
             except CommandFailed as error:
                 raise UsageError(error.message, "correct the options of the pool") from None
 
-    async def _plan(self, listed: dict[str, bool]) -> Plan:
-        await self._note_nodes()
-        workers = self._workers
+    async def _plan(self, allocations: dict[str, bool]) -> Plan:
+        await self._poll_nodes()
+        spec = self._spec
         if any(node.name == os.environ.get("RAFTD_NODE") for node in self._pool.workers):
             raise UsageError(
                 "the pool runs as a task on one of its own workers, which would never become idle",
                 "submit it with --require and a label that only other nodes have",
             )
         demand = await self._client.demand(
-            slots=workers.slots,
+            slots=spec.slots,
             labels={
-                GPUS_LABEL: ",".join(map(str, range(workers.gpus))),
+                GPUS_LABEL: ",".join(map(str, range(spec.gpus))),
                 **self._pool.labels,
-                **workers.labels,
+                **spec.labels,
             },
             kinds=self._pool.kinds,
-            time_limit_ms=workers.time_limit_ms,
+            time_limit_ms=spec.time_limit_ms,
         )
-        unfit = {"; ".join(one.reasons): one.task_id for one in demand.classes if one.reasons}
+        unfit = {"; ".join(group.reasons): group.task_id for group in demand.classes if group.reasons}
         for reasons in sorted(unfit.keys() - self._unfit)[:5]:
-            self._say(f"no worker for tasks like {unfit[reasons]}: {reasons}")
+            self._log(f"no worker for tasks like {unfit[reasons]}: {reasons}")
         self._unfit = set(unfit)
-        fitting = {one.task_id for one in demand.classes if not one.reasons}
-        return self._pool.plan(listed, demand.workers, fitting)
+        runnable = {group.task_id for group in demand.classes if not group.reasons}
+        return self._pool.plan(allocations, demand.workers, runnable)
 
-    async def _note_nodes(self) -> None:
+    async def _poll_nodes(self) -> None:
         self._pool.observe_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
 
     async def _watch_nodes(self) -> None:
         """Notice workers that join and end between two rounds. The cluster keeps no record of them."""
         while True:
-            await asyncio.sleep(self._look_s)
+            await asyncio.sleep(self._poll_interval_s)
             with suppress(Unavailable):  # the next round reports it
-                await self._note_nodes()
+                await self._poll_nodes()
 
-    async def _why_failed(self) -> CliError:
+    async def _diagnose_failure(self) -> CliError:
         failed = [*self._pool.failed]
         if (last := self._pool.failed[failed[-1]]).has_joined:
             return CliError(
@@ -155,16 +158,16 @@ class PoolLoop:
                 f"although tasks like {min(last.task_ids, default='')} waited all the time",
                 "correct --gpus, --mem or --time-limit: the workers get less than the pool counts on, or are cordoned",
             )
-        try_ = f"read their output, from {os.getcwd()}: {self._allocations.line(self._engine.output, failed[-1])}"
+        hint = f"read their output, from {os.getcwd()}: {self._engine_client.format_command(self._engine.output, failed[-1])}"
         try:
-            words = f"The last one wrote: {await self._allocations.run(self._engine.output, failed[-1])}"
+            detail = f"The last one wrote: {await self._engine_client.run(self._engine.output, failed[-1])}"
         except CliError as error:
-            words = f"Their output is not in the usual place: {error.message}"
-            try_ = self._allocations.line(self._engine.without_output, failed[-1])
+            detail = f"Their output is not in the usual place: {error.message}"
+            hint = self._engine_client.format_command(self._engine.output_hint, failed[-1])
         return CliError(
-            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {words}",
-            try_,
+            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {detail}",
+            hint,
         )
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         output.notify(self._options, f"{format_time(time.time() * 1000)} {text}")

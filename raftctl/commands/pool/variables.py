@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 from raftctl.client.program.runtime_env import check_inherited
 from raftctl.errors import UsageError
 
-_FOR_WORKERS = re.compile(r"""(?x)
+_WORKER_ALLOWLIST = re.compile(r"""(?x)
       PATH | HOME | USER | LOGNAME | SHELL | TMPDIR | XDG_\w+_HOME | LANG | LANGUAGE | LC_\w+ | TZ
     | LD_LIBRARY_PATH | PYTHONPATH | PYTHONHOME     # raftd may not start without them
     # The command `module`, but not its list of loaded modules: it would not load them again.
@@ -22,18 +22,18 @@ _FOR_WORKERS = re.compile(r"""(?x)
     """)
 
 _SECRET = re.compile(r"(?i)JWT|TOKEN|SECRET|PASS|KEY|CRED|AUTH")
-"""Finds the exceptions from `_FOR_WORKERS`, such as SLURM_JWT."""
+"""Finds the exceptions from `_WORKER_ALLOWLIST`, such as SLURM_JWT."""
 
 
 def build_engine_env() -> dict[str, str]:
     """Return the variables for the commands of the engine."""
-    left_out = [
+    excluded = [
         r"RAFT(D|CTL)_.*",  # the pool's own token and join file
         r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # the worker would offer what the pool's process has
         r"(SQUEUE|SCANCEL)_.*",  # filters, which would hide allocations
         *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # those of the pool's slot
     ]
-    return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(left_out), name)}
+    return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(excluded), name)}
 
 
 def find_withheld_variables(inherit: Sequence[str], options: Sequence[str]) -> tuple[str, ...]:
@@ -52,13 +52,13 @@ def find_withheld_variables(inherit: Sequence[str], options: Sequence[str]) -> t
     withheld = {
         name
         for name in names
-        if (not _FOR_WORKERS.fullmatch(name) or _SECRET.search(name))
+        if (not _WORKER_ALLOWLIST.fullmatch(name) or _SECRET.search(name))
         and not any(fnmatchcase(name, pattern) for pattern in inherit)
     }
     exported = ",".join(re.findall(r"--export[= ](\S+)", " ".join(options))).split(",")
-    if lost := withheld.intersection(one.partition("=")[0] for one in exported):
+    if conflicts := withheld.intersection(entry.partition("=")[0] for entry in exported):
         raise UsageError(
-            f"--export names {min(lost)}, but the pool removes its own variables from the workers",
-            f"add --inherit-env {min(lost)} before --",
+            f"--export names {min(conflicts)}, but the pool removes its own variables from the workers",
+            f"add --inherit-env {min(conflicts)} before --",
         )
     return tuple(sorted(withheld))
