@@ -1,1 +1,1 @@
-"""Local clusters: their layout on disk, the launcher, and the processes it starts, finds again and stops."""
+"""Lifecycle management for clusters that raftctl launches, locally or over ssh."""

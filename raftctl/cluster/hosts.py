@@ -1,7 +1,7 @@
-"""`SshBackend`: the `Machines` of a cluster whose nodes are started over ssh, each on a host of its own.
+"""The launcher's ssh backend, which runs one node per host.
 
-On its host, a node has the directory ``$XDG_STATE_HOME/raftd/CLUSTER-ID/NAME`` with its join file, its data and its
-logs. So hosts can share a home directory. A host needs only ``raftd``, ``sh`` and ``ps``.
+Each node keeps its join file, data and logs in ``$XDG_STATE_HOME/raftd/CLUSTER-ID/NAME``, so hosts can share a home
+directory. A host needs only ``raftd``, ``sh`` and ``ps``.
 """
 
 import asyncio
@@ -40,18 +40,18 @@ from raftd.errors import ConfigError, Remedy
 from raftd.security import join_file
 
 REFRESH_INTERVAL_S = 1.0
-"""How often a start looks whether its processes still run."""
+"""The interval between liveness checks during startup."""
 
 LOGOUT_DELAY_S = 2.0
-"""How long a host may take to end the processes of an ssh session that has ended."""
+"""How long a host may take to kill an ssh session's processes after logout."""
 
 _HOST_PATTERN = re.compile(
     r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII
 )
 
-# The beginning of each script; $node is the end of the node's directory. A node is found by its command line, and not
-# by a stored pid: a lost connection cannot leave a node without one, and a reboot cannot give it to another process.
-# With [r], the pattern does not find the grep of another command that looks at the same time.
+# Prepended to every script; $node is the node's relative directory. Nodes are identified by command line because a
+# dropped connection could leave a pid file unwritten, and pids are reused after a reboot. The [r] keeps the pattern
+# from matching the grep of a concurrent command.
 _PRELUDE = r"""
 dir="${XDG_STATE_HOME:-$HOME/.local/state}/raftd/$node"
 look() {
@@ -64,7 +64,7 @@ alive() { for pid; do ps -o state= -p "$pid"; done | grep -qv Z; }
 wait_gone() { tenths=$1; shift; while alive "$@"; do [ $((tenths -= 1)) -gt 0 ] || return 1; sleep 0.1; done; }
 kill_now() { kill -KILL "$@" 2>/dev/null; wait_gone 100 "$@" || { echo "SIGKILL has not ended $*"; exit 1; }; }
 """
-# A zero byte separates the files. After a power failure, a log may contain such bytes, too.
+# Files are NUL-separated. NULs are stripped from their contents, since a power failure can leave some in a log.
 _STATUS_SCRIPT = rf"""
 look; echo "$own"
 for file in {DATA}/identity.json {STDERR} {LOG} {ERROR} node.join; do
@@ -76,10 +76,10 @@ done
 def parse_hosts(
     members: Sequence[str], workers: Sequence[str], existing: Sequence[NodeRecord] = ()
 ) -> list[NodeRecord]:
-    """Return the nodes for hosts, each as ``[USER@]HOST[:PORT]``.
+    """Parse ``[USER@]HOST[:PORT]`` specs into node records.
 
     Raises:
-        UsageError: a host is not valid, is named twice, or has one of the `existing`.
+        UsageError: a host is invalid, is duplicated, or already runs an `existing` node.
     """
     nodes: list[NodeRecord] = []
     short_names = Counter(
@@ -120,7 +120,7 @@ def parse_hosts(
 
 
 class SshBackend:
-    """See `Machines`. All hosts are asked at the same time. `record` is None if it is damaged."""
+    """A `Backend` that operates on all hosts concurrently over ssh. `record` is None if it is corrupt."""
 
     def __init__(
         self, directory: ClusterDirectory, record: ClusterRecord | None, progress: Callable[[str], None]
@@ -133,7 +133,7 @@ class SshBackend:
         self._next_refresh_s = 0.0
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
-        """See `Machines`. Before the first start of a node, check the version of raftd on its host."""
+        """Fetch node states. The preflight check verifies the raftd version before a node's first start."""
 
         async def refresh(name: str) -> None:
             if self._directory.host_file(name).exists():
@@ -179,20 +179,20 @@ class SshBackend:
         self._sync_join_file(name, join_text)
 
     def _sync_join_file(self, name: str, text: str) -> None:
-        """Update the copy of a member's join file, to which the member writes the keys of ``cluster renew-key``."""
+        """Update the local copy of a member's join file, which the member rewrites during key rotation."""
         if self._record is None or (node := self._record.node(name)).worker:
             return
         path, staging_path = self._directory.join_file(node), self._directory.node(name) / "node.join"
         if not path.exists() or path.read_text() != text:
             replace_file(staging_path, text)
-            with suppress(ConfigError):  # a missing or damaged file must not replace the copy
+            with suppress(ConfigError):  # never overwrite the copy with a missing or corrupt file
                 join_file.read(staging_path)
                 staging_path.replace(path)
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
     ) -> Mapping[str, LaunchStatus | StartFailed]:
-        """See `Machines`."""
+        """Spawn the nodes that are down, and periodically check that those already spawned are alive."""
         directory, refresh_due = self._directory, time.monotonic() >= self._next_refresh_s
         results: dict[str, LaunchStatus | StartFailed] = {}
 
@@ -219,12 +219,12 @@ class SshBackend:
             hint = f"mount its disk; if it is lost: raftctl node replace {name} {name}"
             raise StartFailed(name, problem, (), hint, Remedy.REPLACE)
         directory.node(name).mkdir(mode=0o700, exist_ok=True)
-        # Write this first: from now on, only the host knows whether the node runs.
+        # Record the host before spawning: from then on, only the host knows whether the node is running.
         write_json(directory.host_file(name), HostFile(node.ssh, f"{record.name}-{record.cluster_id}/{name}"))
         args = [f"--name={name}", *spawn.build_common_args(options), *["--moved"] * moved]
-        if options.slots or (options.slots == 0 and not node.worker):  # 0 is meant for login nodes
+        if options.slots or (options.slots == 0 and not node.worker):  # 0 is intended for login nodes
             args.append(f"--slots={options.slots}")
-        # A member keeps its own file up to date. That of the workers is kept up to date here.
+        # Members maintain their own join files; the launcher maintains the workers' file.
         guard = "" if node.worker else "[ -s node.join ] || "
         script = f"{guard}put node.join {quote(directory.join_file(node).read_text())}\n"
         if options.config is not None:
@@ -246,7 +246,7 @@ class SshBackend:
             """,
         )
         await self._refresh_node(name)
-        # Some hosts end all processes of a session together with it. That must happen before the node counts as ready.
+        # Some hosts kill a session's processes on logout. Trigger that now, before the node is reported as ready.
         self._shells.pop(name).close()
         await asyncio.sleep(LOGOUT_DELAY_S)
         await self._refresh_node(name)
@@ -254,16 +254,16 @@ class SshBackend:
             raise start_errors.early_exit_error(directory, name, None)
 
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
-        """See `Machines`."""
+        """Signal the nodes with ``kill`` on their hosts."""
         signal_name = signal.Signals(signum).name.removeprefix("SIG")
         command = "kill_now $pids" if signum == signal.SIGKILL else f"kill -{signal_name} $pids"
         return await self._apply_script(names, f'look; [ -z "$pids" ] || {{ {command} && echo changed; }}')
 
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
-        """See `Machines`."""
+        """Stop the nodes and their orphans, escalating to SIGKILL after the grace period."""
         self._progress(f"stopping {', '.join(names)}")
         grace_s = NODE_STOP_S if graceful else machines.STOP_GRACE_S
-        # A process that a shell has put into the background ignores SIGQUIT while it starts. So always send SIGTERM.
+        # A shell's background process ignores SIGQUIT during startup, so always send SIGTERM as well.
         signals = "TERM CONT" if graceful else "QUIT TERM CONT"
         return await self._apply_script(
             names,
@@ -272,19 +272,19 @@ class SshBackend:
             wait_gone {round(10 * grace_s)} $pids || kill_now $pids
             wait_gone {round(10 * machines.ORPHAN_GRACE_S)} $(left) || kill_now $(left)
             """,
-            extra_s=2 * grace_s,  # wait_gone counts only its pauses
+            extra_s=2 * grace_s,  # wait_gone counts only the time it sleeps
         )
 
     async def delete(self, names: Collection[str]) -> None:
-        """See `Machines`."""
-        # A task may have removed the write permission of its directory.
+        """Delete the node directories on the hosts."""
+        # A task may have made its directory read-only.
         await self._apply_script(
             names,
             'chmod -R u+rwX "$dir" 2>/dev/null; rm -rf "$dir" || exit; rmdir "${dir%/*}" 2>/dev/null; true',
         )
 
     async def print_log(self, name: str, lines: int, write: Callable[[str], None], *, follow: bool) -> None:
-        """Show the last `lines` of the logs of a node; 0 shows all. With `follow`, continue until cancelled."""
+        """Pass a node's last `lines` log lines (0 for all) to `write`. With `follow`, stream until cancelled."""
 
         async def read(name: str) -> None:
             path, tail = await self._run(name, 'printf %s "$dir"'), f"tail -n {lines or '+1'}"
@@ -298,12 +298,12 @@ class SshBackend:
             raise HostsFailed(f"the log of {name} cannot be read", failures)
 
     def close(self) -> None:
-        """See `Machines`."""
+        """Close all ssh connections."""
         for shell in self._shells.values():
             shell.close()
 
     async def _apply_script(self, names: Collection[str], script: str, extra_s: float = 0) -> list[str]:
-        """Run a script for the nodes that were ever started. Return those for which it has printed ``changed``."""
+        """Run a script for each node that was ever started, and return those for which it printed ``changed``."""
         changed = set()
 
         async def apply(name: str) -> None:
@@ -326,7 +326,7 @@ class SshBackend:
     async def _fan_out(
         self, names: Collection[str], action: Callable[[str], Awaitable[None]]
     ) -> list[StartFailed]:
-        """Do something for all of these nodes at the same time, and return the failures."""
+        """Run `action` for all nodes concurrently and return the failures."""
 
         async def capture_failure(name: str) -> StartFailed | None:
             try:
@@ -360,6 +360,6 @@ class SshBackend:
 
 
 def _quote_program(raftd: str) -> str:
-    """Return ``--raftd`` as a word for the shell of a host. A relative path begins in the home directory."""
+    """Shell-quote the ``--raftd`` path, resolving a relative path against the remote home directory."""
     is_relative = "/" in raftd and not raftd.startswith("/")
     return '"$HOME"/' + quote(raftd.removeprefix("~/")) if is_relative else quote(raftd)

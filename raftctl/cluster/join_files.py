@@ -1,10 +1,10 @@
-"""The join files from which nodes start, on this machine and on others.
+"""Creation and maintenance of node join files.
 
-In a local cluster, each member has its own file, in which it keeps the signing keys up to date. This module writes that
-file only once. If ports change later, the member gets the new addresses as options (``--listen``, ``--peer``).
+In a local cluster, each member has its own file. It is written once, after which the member keeps its signing keys
+current. Later port changes are passed on the command line (``--listen``, ``--peer``).
 
-All workers of a local cluster share one file with an invitation, which a worker needs only to join. No node writes to
-it, and workers read it again when no member answers. So this module keeps its addresses and certificates up to date.
+Workers share one invitation file, whose token they need only to join. They never write to it, but reload it when no
+member is reachable, so this module keeps its addresses and certificates current.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
 INVITATION = "local-workers"
-"""The name of the workers' invitation, as ``raftctl cluster invitations`` lists it."""
+"""The workers' invitation name, as shown by ``raftctl cluster invitations``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A backup that has been checked, and from which a new cluster begins."""
+    """A verified backup from which to bootstrap a cluster."""
 
     path: Path
     checksum: str
@@ -47,13 +47,13 @@ def prepare(
     names: Sequence[str] = (),
     force: bool = False,
 ) -> dict[Path, JoinFile]:
-    """Write a file ``NAME.join`` for each member of a new cluster. Return the files and their contents.
+    """Write ``NAME.join`` for each member of a new cluster, and return the contents by path.
 
     Args:
-        allow: the kinds of tasks to allow; None allows all that a machine offers.
-        backup: each member looks for a file with this name beside its join file.
-        names: those of the members; by default, they are taken from the addresses.
-        force: replace existing files. Otherwise, raise CliError if there is one.
+        allow: the permitted task kinds, or None for all that a machine supports.
+        backup: the backup to restore. Each member expects a file of the same name next to its join file.
+        names: the member names, derived from the addresses by default.
+        force: overwrite existing files instead of raising CliError.
     """
     source = ""
     if backup is not None:
@@ -72,7 +72,7 @@ def prepare(
 
 
 def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
-    """Raise CliError if one of these join files exists, unless `force` is set."""
+    """Raise CliError if any of the join files exists, unless `force` is set."""
     existing = [str(file) for file in files if file.exists()]
     if existing and not force:
         raise CliError(
@@ -82,7 +82,7 @@ def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
 
 
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
-    """Write the file of a node that is going to be added to the cluster."""
+    """Write the join file for a member that is about to be added."""
     template = join_file.read(directory.newest_join_file(record))
     _write(
         directory.join_file(node), template.for_new_member(node.name, node.address, _format_members(record))
@@ -90,15 +90,15 @@ def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: N
 
 
 async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
-    """Make an invitation for the workers and write their file, unless they have a valid one."""
+    """Create the workers' invitation and join file, unless a valid one exists."""
     path = directory.invitation_file
     valid_names = {
         invitation.name for invitation in await client.admin.invitations() if invitation.state == "valid"
     }
     if path.exists() and join_file.read(path).name in valid_names:
         return
-    path.unlink(missing_ok=True)  # otherwise an interruption could leave the old token under a valid name
-    # If the file was lost, its invitation may still have workers. So do not withdraw it, and use another name.
+    path.unlink(missing_ok=True)  # an interruption must not leave the stale token under a valid name
+    # An invitation whose file was lost may still have workers, so pick a new name instead of revoking it.
     names = chain([INVITATION], (f"{INVITATION}-{number}" for number in count(2)))
     name = next(name for name in names if name not in valid_names)
     token = await client.admin.invite(name, join_file.WORKER)
@@ -108,14 +108,14 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
 
 
 def delete_invitation(directory: ClusterDirectory, name: str) -> None:
-    """Delete the file of the workers if it has this withdrawn invitation. The next start makes a new one."""
+    """Delete the workers' join file if it holds this revoked invitation. The next start recreates it."""
     path = directory.invitation_file
     if path.exists() and join_file.read(path).name == name:
         path.unlink(missing_ok=True)
 
 
 def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> None:
-    """Write the present members and signing certificates to the file of the workers, if there is one."""
+    """Update the members and signing certificates in the workers' join file, if it exists."""
     if not directory.invitation_file.exists():
         return
     current = join_file.read(directory.invitation_file)

@@ -1,7 +1,7 @@
-"""`Launcher`: creates, starts, stops and deletes a cluster and its nodes, on this machine or on hosts over ssh.
+"""Creates, starts, stops and deletes a cluster and its nodes, locally or over ssh.
 
-Each method looks at the files and the processes, and does what is left. So after Ctrl-C, a timeout or a killed command,
-call it again. Changes of one cluster happen one at a time, under its lock.
+Operations are resumable: each inspects the files and processes and performs only the remaining steps, so it can be
+retried after Ctrl-C, a timeout or a crash. A per-cluster lock serializes changes.
 """
 
 import asyncio
@@ -53,21 +53,21 @@ SLOW_STOP_S = 2.0
 
 
 def _ignore(_: str) -> None:
-    """Do nothing. The default of `Launcher.progress` and `Launcher.note`."""
+    """Discard a message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Launcher:
-    """Runs the nodes of the local cluster in this directory.
+    """Manages the nodes of the cluster in `directory`.
 
-    Methods raise CliError if there is no such cluster or node (exit code 3), or if the cluster runs on another machine
-    or another command is changing it (exit code 6).
+    Methods raise CliError if the cluster or node does not exist (exit code 3), or if the cluster is running on another
+    machine or is locked by another command (exit code 6).
 
     Attributes:
-        timeout_s: how long a start may take, and how long to wait for another command that changes the cluster.
-        progress: called with the current step, for a line that is overwritten by the next step.
-        note: called with messages that the user should still see afterwards.
-        moved: whether nodes accept data directories that were copied.
+        timeout_s: the timeout for startup and for acquiring the cluster lock.
+        progress: receives transient status messages, each of which supersedes the last.
+        notify: receives messages that should stay visible.
+        moved: whether nodes accept copied data directories.
     """
 
     directory: ClusterDirectory
@@ -79,12 +79,12 @@ class Launcher:
     # --- creating -----------------------------------------------------------------------------------------------------
 
     async def up(self, overrides: UpOptions, *, wait: bool = True) -> StartResult:
-        """Create the cluster. If it exists, do the same as `start`.
+        """Create the cluster, or `start` it if it exists.
 
         Raises:
-            StartFailed: a new cluster did not start. It is deleted, because an empty cluster is not worth repairing.
-                On hosts, it stays as soon as a node was started: they may not be reachable to stop it.
-            CliError: the cluster exists, and differs from the request (exit code 6).
+            StartFailed: a new cluster failed to start. It holds no data, so it is deleted, unless a node was already
+                spawned over ssh: its host may be unreachable.
+            CliError: the existing cluster conflicts with `overrides` (exit code 6).
         """
         async with self._lock():
             record = self.directory.read()
@@ -93,7 +93,7 @@ class Launcher:
                 return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
             attempt = 1
             while True:
-                await self._delete(self.directory.read())  # what a killed command has left
+                await self._delete(self.directory.read())  # clean up after a killed command
                 try:
                     return await self._create(overrides, wait=wait)
                 except BaseException as failure:
@@ -109,13 +109,13 @@ class Launcher:
 
     async def _create(self, overrides: UpOptions, *, wait: bool) -> StartResult:
         record = self._write_cluster(overrides)
-        # Even without `wait`, each member must have served once: it cannot start again without a data directory.
+        # Always wait until every member is serving: it could not be restarted without a data directory.
         stage = Stage.READY if wait or overrides.slow else Stage.SERVING
         result = await self._start(record, record.names, stage)
         if overrides.slow:
             async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
-                if len(record.members) > 1:  # the longer leases take effect when the next leader begins
+                if len(record.members) > 1:  # the longer lease takes effect under the next leader
                     await client.admin.transfer_leadership()
             result.leader = (await self._start(record, record.names, stage)).leader
         self.directory.write(replace(record, complete=True))
@@ -123,7 +123,7 @@ class Launcher:
         return result
 
     def _write_cluster(self, overrides: UpOptions) -> ClusterRecord:
-        """Write the files of a new cluster, and return its record."""
+        """Write a new cluster's files and return its record."""
         directory, options, backup = self.directory, overrides.resolve(), overrides.backup
         size, worker_count = overrides.size or DEFAULT_SIZE, overrides.workers or 0
         directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -157,7 +157,7 @@ class Launcher:
         return record
 
     def _has_port_conflict(self, name: str) -> bool:
-        """Return whether another program has taken the port of a new node, after it was chosen."""
+        """Return whether another process bound a new node's port after it was reserved."""
         if (record := self.directory.read()) is None or record.uses_ssh or self.directory.live_process(name):
             return False
         return ports.find_port_conflict(record.node(name).port) is not None
@@ -165,19 +165,19 @@ class Launcher:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     async def start(self, *, wait: bool = True) -> StartResult:
-        """Start all nodes that are down, and resume paused ones. With `wait`, return when they are ready.
+        """Start all stopped nodes and resume paused ones. With `wait`, block until they are ready.
 
-        Nodes that fail are named in the result, and the others run.
+        Node failures are reported in the result and do not affect the other nodes.
 
         Raises:
-            NotReady: too few nodes for a quorum were ready in time.
+            NotReady: no quorum was ready before the timeout.
         """
         async with self._lock():
             record = self.directory.require()
             return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
 
     async def start_nodes(self, names: Sequence[str]) -> StartResult:
-        """Do the same as `start` for some nodes, but wait only until they answer: too few may run for a leader."""
+        """Start or resume the named nodes. Waits only until they are serving, since there may be no quorum."""
         async with self._lock():
             return await self._start(self.directory.require(), names, Stage.SERVING)
 
@@ -194,17 +194,17 @@ class Launcher:
                 self.directory, record, backend, Poller(self.timeout_s, self.progress), self.moved
             )
             result = await startup.run(names, stage, resumed, host_failures)
-            if record.uses_ssh:  # new nodes have data directories now
+            if record.uses_ssh:  # pick up the newly created data directories
                 await backend.refresh(
                     [name for name in names if self.directory.state(name) is ProcessState.RUNNING]
                 )
             return result
 
     async def _reassign_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
-        """Give a new port to each of these nodes that is down, if another program uses its port.
+        """Move stopped nodes whose ports are in use to free ports, and return the updated record.
 
-        The other members learn the new address when the node connects to them, or when they start. Workers learn it
-        from the members, or from their join file.
+        Other members learn the new address when the node connects to them, or at startup. Workers learn it from the
+        members or from their join file.
         """
         conflicts: dict[NodeRecord, int] = {}
 
@@ -216,7 +216,7 @@ class Launcher:
             }
             return "waiting for ports" if conflicts else ""
 
-        with suppress(WaitTimedOut):  # the socket of a node that was just killed may exist a little longer
+        with suppress(WaitTimedOut):  # a killed node's socket may linger briefly
             await Poller(PORT_TIMEOUT_S).until(poll)
         if conflicts:
             with ports.reserve_ports(len(conflicts), self.timeout_s) as free_ports:
@@ -229,7 +229,7 @@ class Launcher:
     # --- restarting ---------------------------------------------------------------------------------------------------
 
     async def restart(self, overrides: UpOptions) -> StartResult:
-        """Change the options of the cluster, stop all nodes, and start them again."""
+        """Apply the overrides, stop all nodes and start them again."""
         await self._update_options(overrides)
         await self.stop(self.directory.require().names, graceful=False)
         return await self.start()
@@ -237,13 +237,13 @@ class Launcher:
     async def rolling_restart(
         self, overrides: UpOptions, node_context: Callable[[str], AbstractAsyncContextManager[object]]
     ) -> StartResult:
-        """Change the options of the cluster, and restart one node after the other. Start those that are down first.
+        """Apply the overrides, start any stopped nodes, then restart the others one at a time.
 
-        The next node is stopped only when all others have the committed log entries and can run tasks. The leader is
-        the last one, so that the leadership moves only once: when a leader is stopped, it first transfers it.
+        A node is stopped only once all others have caught up with the committed log and can run tasks. The leader goes
+        last, so that leadership, which it transfers on shutdown, moves only once.
 
         Args:
-            around: returns the context in which a node is restarted, for example one in which it has no tasks.
+            node_context: returns a context manager that wraps a node's restart, for example to drain it.
         """
         await self._update_options(overrides)
         await self.refresh()
@@ -256,7 +256,7 @@ class Launcher:
         started = result.started
         while (
             remaining and not result.failures
-        ):  # if a node is down, stopping another one could lose the quorum
+        ):  # with one node down, stopping another could lose quorum
             name = next((name for name in remaining if name != result.leader), remaining[0])
             remaining.remove(name)
             async with node_context(name):
@@ -274,19 +274,19 @@ class Launcher:
     # --- signals, stopping and deleting -------------------------------------------------------------------------------
 
     async def refresh(self) -> None:
-        """If the nodes run on hosts, ask these, so that `directory` knows their states and has their present keys."""
+        """Fetch the states and current keys of any ssh nodes into `directory`."""
         if names := self.directory.ssh_nodes():
             with self._open_backend(self.directory.read()) as backend:
                 await backend.refresh(names)
 
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
-        """Send SIGKILL, SIGSTOP or SIGCONT to nodes, and wait for the effect. Return the nodes that have changed.
+        """Send SIGKILL, SIGSTOP or SIGCONT, wait for it to take effect, and return the nodes whose state changed.
 
-        Only raftd gets the signal, not the processes that it has started. This does not take the lock, so a node can be
-        killed while ``cluster start`` waits for it.
+        Only raftd is signalled, not its children. The cluster lock is not taken, so a node can be killed while
+        ``cluster start`` is waiting for it.
 
         Raises:
-            CliError: a node cannot be paused or resumed, because it is down (exit code 4).
+            CliError: a node to pause or resume is down (exit code 4).
         """
         record = self.directory.require()
         record.require_nodes(names)
@@ -301,13 +301,13 @@ class Launcher:
             return await backend.signal(targets, signum)
 
     async def stop(self, names: Sequence[str] | None = None, *, graceful: bool = True) -> list[str]:
-        """Stop these nodes, or all, and keep their data. Return the names of those that ran.
+        """Stop the named nodes (all by default), keeping their data. Return those that were running.
 
         Args:
-            graceful: whether the tasks of named nodes get their grace. It is never so without `names`.
+            graceful: honour task grace periods. Applies only if `names` is given.
 
         Raises:
-            HostsFailed: a host cannot be reached. If all nodes were to stop, the others have stopped; otherwise none.
+            HostsFailed: a host is unreachable. Without `names`, the other nodes were stopped; otherwise none was.
         """
         async with self._lock():
             record = self.directory.require(allow_legacy=names is None)
@@ -327,7 +327,7 @@ class Launcher:
                     await asyncio.wait([reporter])
 
     async def _report_slow_stop(self, record: ClusterRecord, names: Sequence[str]) -> None:
-        """Say for which tasks these nodes wait, unless this is cancelled soon."""
+        """After a short delay, report the tasks that are holding up the shutdown."""
         await asyncio.sleep(SLOW_STOP_S)
         tasks, nodes, raftctl = [], " ".join(names), f"raftctl -c {self.directory.name}"
         with suppress(RaftdError):  # there may be no leader
@@ -350,7 +350,7 @@ class Launcher:
             )
 
     async def _stop_all(self, backend: Backend, names: Collection[str]) -> list[str]:
-        """Stop all of these nodes that can be reached. Raises HostsFailed afterwards if there are others."""
+        """Stop the reachable nodes, then raise HostsFailed if any were unreachable."""
         failures = await backend.refresh(names)
         unreachable = [failure.node for failure in failures]
         stopped = await backend.stop([name for name in names if name not in unreachable], graceful=False)
@@ -362,11 +362,11 @@ class Launcher:
         return stopped
 
     async def down(self, *, purge: bool = False) -> bool:
-        """Stop the cluster and delete its files. Return False if there was no such cluster.
+        """Stop the cluster and delete its files. Return False if it did not exist.
 
         Raises:
-            CorruptState: its files are damaged, and `purge` is False.
-            HostsFailed: a host cannot be reached. The other nodes have stopped. With `purge`, all else is deleted.
+            BrokenState: the cluster files are corrupt and `purge` is not set.
+            HostsFailed: a host is unreachable. The other nodes were stopped and, with `purge`, deleted.
         """
         if not self.directory.exists():
             return False
@@ -412,19 +412,20 @@ class Launcher:
 
     @asynccontextmanager
     async def add(self, name: str = "", *, worker: bool = False, old: str = "") -> AsyncIterator[NodeRecord]:
-        """Create and start a node, and yield it when it serves. The block adds it to the cluster (`membership`).
+        """Create and start a node, and yield its record once it is serving.
 
-        The node has joined when the block ends. Until then, a call with the same arguments continues with this node.
-        A new node is deleted again if it does not start, or if the block raises `AddRejected`.
+        The ``with`` body performs the membership change, and the node is marked as joined when it completes. Until
+        then, a call with the same arguments resumes with the same node. A new node is rolled back if it fails to start
+        or the body raises `AddRejected`.
 
         Args:
-            name: empty for the next free number. On hosts, it is a host as in ``--hosts``.
-            old: the member that this node replaces. The block removes it.
+            name: the node name, or empty to generate one. For ssh clusters, a host spec as in ``--hosts``.
+            old: the member being replaced, which the body must remove.
 
         Raises:
-            CliError: there is a node with this name (exit code 6), or the name is not valid (exit code 2).
+            CliError: the name is taken (exit code 6) or invalid (exit code 2).
         """
-        # Without this lock, a second `node add` would take the node of the first one for an interrupted one.
+        # Without this lock, a concurrent `node add` would mistake this one for an interrupted command and resume it.
         async with self._lock(".add"):
             async with self._lock():
                 original = self.directory.require()
@@ -445,7 +446,7 @@ class Launcher:
             try:
                 yield await self._update_node(name, store_id=store_id, replaces=old)
             except AddRejected:
-                if name not in original.names:  # otherwise the request of an earlier command may still add it
+                if name not in original.names:  # otherwise an earlier command's request may still add it
                     await self._undo_add(name, original)
                 raise
             await self._update_node(name, joined=True, replaces="")
@@ -453,8 +454,8 @@ class Launcher:
     async def _write_node(
         self, record: ClusterRecord, name: str, worker: bool, old: str, host_node: NodeRecord | None
     ) -> None:
-        """Write the join file and the record of a new node, unless an interrupted command has done so."""
-        if worker:  # the user may have withdrawn the last invitation
+        """Write a new node's join file and record, unless an interrupted command already did."""
+        if worker:  # the previous invitation may have been revoked
             async with AsyncClient(self.directory.endpoints(record), timeout_s=self.timeout_s) as client:
                 await join_files.invite_workers(self.directory, record, client)
         if name not in record.names:
@@ -475,7 +476,7 @@ class Launcher:
         return record.node(name)
 
     async def _undo_add(self, name: str, original: ClusterRecord) -> None:
-        """Delete a node that the cluster has certainly never added. Its number can be used again."""
+        """Roll back a node that definitely never joined, releasing its number for reuse."""
         await self.remove(name)
         async with self._lock():
             counters = {
@@ -485,13 +486,13 @@ class Launcher:
             self.directory.write(replace(self.directory.require(), **counters))
 
     def check_alive(self, name: str) -> None:
-        """Raise StartFailed, with its last log lines, if the process of a new node has ended."""
+        """Raise StartFailed, with the log tail, if a joining node has exited."""
         if self.directory.state(name) is ProcessState.GONE:
             message = f"{name} ended before it had joined the cluster"
             raise StartFailed(name, message, read_log_tail(self.directory, name), RETRY_HINT)
 
     async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
-        """Stop and delete a node that the cluster has removed. Return the directory of its files if they are kept."""
+        """Stop and delete a node that has left the cluster. With `keep_data`, return its directory."""
         directory = self.directory
         async with self._lock():
             record = directory.require()
@@ -501,9 +502,9 @@ class Launcher:
                 try:
                     await self._stop_all(backend, [name])
                     await backend.delete([] if keep_data else [name])
-                except HostsFailed as error:  # a host is often removed because it is broken
+                except HostsFailed as error:  # nodes are often removed because their host is broken
                     self.notify(f"the files of {name} stay on its host; {error.details[0]}")
-            if not keep_data:  # delete the files first: on a full disk, this makes room for the new record
+            if not keep_data:  # delete first, so that a full disk has space for the new record
                 self._warn_mount_points(directory.remove(name))
             directory.write(record.without_node(name))
             if not (node := record.node(name)).worker:
@@ -514,12 +515,12 @@ class Launcher:
                     f"the next node that starts gets the memory and GPUs of {name}: raftctl node restart NODE"
                 )
         if keep_data and node.ssh:
-            directory.remove(name)  # only copies are here
+            directory.remove(name)  # the local files are only copies
             return Path(f"{node.ssh}:.local/state/raftd/{record.name}-{record.cluster_id}/{name}")
         return directory.node(name) if keep_data else None
 
     async def wipe(self, name: str) -> None:
-        """Stop a member that the cluster has removed, and delete its files. `add` then starts it with a new store."""
+        """Stop a removed member and delete its data, so that `add` can restart it with a new store."""
         directory = self.directory
         async with self._lock():
             record = directory.require()
@@ -531,10 +532,10 @@ class Launcher:
             join_files.write_new_member(directory, record.with_node(node), node)
             directory.write(record.with_node(node))
 
-    # --- the machines and the lock ------------------------------------------------------------------------------------
+    # --- backend and locking ------------------------------------------------------------------------------------------
 
     def _open_backend(self, record: ClusterRecord | None) -> closing[Backend]:
-        """Return the machines of the cluster, for a ``with`` block. `record` is None if it is damaged."""
+        """Return the cluster's backend as a context manager. `record` is None if it is corrupt."""
         if self.directory.ssh_nodes() or (record is not None and record.uses_ssh):
             from raftctl.cluster.hosts import SshBackend  # slow to import
 
@@ -543,7 +544,7 @@ class Launcher:
 
     @asynccontextmanager
     async def _lock(self, suffix: str = "") -> AsyncIterator[None]:
-        """Hold the lock of the cluster. With a `suffix`, hold another lock of this cluster instead."""
+        """Hold the cluster lock, or the auxiliary lock named by `suffix`."""
         name, description = self.directory.name + suffix, f"cluster {self.directory.name!r}"
 
         async def poll() -> str:
@@ -559,12 +560,12 @@ class Launcher:
             except WaitTimedOut:
                 stack.enter_context(
                     lock_cluster(name, 0, description)
-                )  # raises Busy, which names the other command
+                )  # raises Busy, naming the lock holder
             yield
 
 
 def _set_retry_hint(failure: BaseException) -> None:
-    """Change the advice in the error of a node that was deleted afterwards: it has no log, and cannot be started."""
+    """Replace the hint for a rolled-back node, which has no log and cannot be restarted."""
     if isinstance(failure, NotReady):
         failure.try_ = "run the same command again, with a longer --timeout"
     elif isinstance(failure, StartFailed):
@@ -572,12 +573,12 @@ def _set_retry_hint(failure: BaseException) -> None:
 
 
 def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecord | None:
-    """Return the node for a new host; None if the cluster runs on this machine, or has a node with this name."""
+    """Parse the host of a new ssh node. Return None for a local cluster or an existing node name."""
     if not record.uses_ssh or host in record.names:
         return None
     from raftctl.cluster.hosts import parse_hosts  # slow to import
 
-    # A node that has not joined belongs to an interrupted command, which may have named the same host.
+    # Ignore nodes that never joined: an interrupted command may have specified the same host.
     joined_nodes = [node for node in record.nodes if node.joined]
     return parse_hosts([host] * (not worker), [host] * worker, joined_nodes)[0]
 
@@ -585,7 +586,7 @@ def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecor
 def _choose_name(
     directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str
 ) -> str:
-    """Return the name of the node to add: that of an interrupted command, or a new one. Raises CliError."""
+    """Return the node name of an interrupted add, or else validate or generate one. Raises CliError."""
     for node in record.nodes:
         matches = node.name == name if name else node.replaces == old
         if matches and node.worker == worker and not node.joined:
@@ -596,10 +597,10 @@ def _choose_name(
         raise CliError(f"a local cluster has at most {limit} {noun}", exit_code=ExitCode.REJECTED)
     if not name:
         prefix, last_number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
-        # Skip the numbers of removed nodes whose files still exist.
+        # Skip removed nodes whose files were kept.
         names = (f"{prefix}{candidate}" for candidate in itertools.count(last_number + 1))
         return next(candidate for candidate in names if not directory.node(candidate).exists())
-    if name == LEADER:  # in commands, this word means the current leader
+    if name == LEADER:
         raise UsageError(f"{name!r} is reserved and cannot be the name of a node", "choose another name")
     if not record.uses_ssh and not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(

@@ -1,4 +1,4 @@
-"""`LocalCluster`: a cluster on this machine that a Python program starts, uses and deletes."""
+"""A temporary local cluster managed from Python."""
 
 from __future__ import annotations
 
@@ -25,16 +25,18 @@ T = TypeVar("T")
 
 
 class LocalCluster:
-    """A new cluster on this machine, with a free name. It is deleted at the end of the ``with`` block.
+    """A temporary, uniquely named cluster on this machine.
+
+    Used as a context manager, it is deleted on exit::
 
         with LocalCluster(5) as cluster, cluster.executor() as executor:
             sizes = list(executor.map(abs, [-1, -2, -3]))
 
-    In a notebook, call ``close()`` instead. A cluster that was not closed is deleted when the program ends, also after
-    an exception or Ctrl-C. If the program is killed, ``raftctl cluster down NAME`` deletes it.
+    In a notebook, call ``close()`` instead. An unclosed cluster is deleted at interpreter exit, even after an exception
+    or Ctrl-C. If the process is killed, clean up with ``raftctl cluster down NAME``.
 
     Attributes:
-        name: its name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
+        name: the cluster name, for ``Client(cluster.name)`` and ``raftctl -c NAME``.
     """
 
     @validate_call
@@ -46,18 +48,18 @@ class LocalCluster:
         allow: Iterable[str] | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        """Start a cluster, and wait until it is ready. The arguments are the options of ``raftctl cluster up``.
+        """Start a cluster and block until it is ready. The arguments mirror ``raftctl cluster up``.
 
         Args:
             nodes: the number of nodes.
-            slots: how many tasks a node runs at once; None means 1, or all cores for a single node. With 0, only
-                workers that are added run tasks.
-            allow: which of the kinds ``python`` and ``shell`` to allow; None means both.
-            timeout_s: how long to wait until it is ready, in seconds.
+            slots: concurrent tasks per node. Defaults to 1, or to the core count for a single node. With 0, tasks run
+                only on workers that you add.
+            allow: the permitted task kinds, out of ``python`` and ``shell``. Defaults to both.
+            timeout_s: the startup timeout, in seconds.
 
         Raises:
-            UsageError: an argument is not valid.
-            CliError: the cluster did not start. Its files are deleted.
+            UsageError: an argument is invalid.
+            CliError: the cluster failed to start. Its files are deleted.
         """
         if not 1 <= nodes <= MAX_SIZE:
             raise UsageError(f"a cluster cannot have {nodes} nodes", f"1 to {MAX_SIZE}")
@@ -76,7 +78,7 @@ class LocalCluster:
             self.close()
             if not isinstance(failure, StartFailed):
                 raise
-            # Leave out the advice, which is for the command line and for a cluster that still exists.
+            # Drop the hint: it suggests CLI commands for a cluster that no longer exists.
             error = CliError(failure.message, exit_code=failure.exit_code)
             for node_failure in failure.failures:
                 if node_failure.log_lines:
@@ -98,33 +100,33 @@ class LocalCluster:
         self.close()
 
     def client(self, **options: Any) -> Client:
-        """Return a client of this cluster. The options are those of `Client`, such as ``timeout_s``."""
+        """Return a `Client` for this cluster. Keyword arguments such as ``timeout_s`` are passed through."""
         return Client(self.name, **options)
 
     def executor(self, max_workers: int | None = None, **options: Any) -> RaftExecutor:
-        """Return an executor for this cluster. The options are those of `RaftExecutor`, such as ``retries``."""
+        """Return a `RaftExecutor` for this cluster. Arguments such as ``retries`` are passed through."""
         return RaftExecutor(max_workers, cluster=self.name, **options)
 
     def close(self) -> None:
-        """Stop the nodes and delete their files, with all tasks and results. Idempotent.
+        """Stop the nodes and delete their files, including all tasks and results.
 
-        Does nothing in a fork of the process that created the cluster.
+        Idempotent, and a no-op in a forked child process.
         """
         if self not in _open_clusters or not self._fork_guard.is_owner:
             return
         _run_sync(Launcher(ClusterDirectory(self.name)).down(purge=True))
-        # Do this only after `down`. If Ctrl-C interrupts `down`, `_close_all` must call `close` again.
+        # Unregister last, so that `_close_all` retries if Ctrl-C interrupts `down`.
         _open_clusters.discard(self)
 
 
 def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine, and return its result. Ctrl-C cancels it."""
+    """Run a coroutine to completion and return its result. Ctrl-C cancels it."""
     if (
         not _has_running_loop()
-    ):  # always so at the exit of the program, when no thread can be started any more
+    ):  # always the case at exit, when threads can no longer be started
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             return runner.run(coroutine)
-    thread = LoopThread()  # in a notebook, this thread has an event loop already
+    thread = LoopThread()  # the calling thread already runs an event loop, as in a notebook
     try:
         return thread.run(coroutine)
     finally:
@@ -144,6 +146,6 @@ _open_clusters: set[LocalCluster] = set()
 @atexit.register
 def _close_all() -> None:
     if any(cluster._fork_guard.is_owner for cluster in _open_clusters):
-        wait_at_exit()  # executors that were not shut down may have unfinished calls, which need the cluster
+        wait_at_exit()  # open executors may still need the cluster for pending calls
     for cluster in list(_open_clusters):
         cluster.close()

@@ -1,4 +1,4 @@
-"""`Backend`: how the launcher starts, signals and stops the processes of nodes. `LocalBackend` does so here."""
+"""The launcher's process control interface, and its implementation for the local machine."""
 
 import signal
 import subprocess
@@ -31,7 +31,7 @@ ORPHAN_GRACE_S = 5.0
 SIGNAL_TIMEOUT_S = 10.0
 
 MAX_STARTING_WORKERS = 4
-"""Dozens of workers that load Python at the same time would delay the election of a leader."""
+"""Limits concurrent worker startups: dozens of Python processes loading together would delay leader election."""
 
 STATE_BY_SIGNAL: dict[int, ProcessState] = {
     signal.SIGKILL: ProcessState.GONE,
@@ -41,49 +41,49 @@ STATE_BY_SIGNAL: dict[int, ProcessState] = {
 
 
 class LaunchStatus(Enum):
-    """What `Backend.launch` has done with a node."""
+    """The per-node result of `Backend.launch`."""
 
     STARTED = "it has a new process"
     WAITING = "a later call will start it"
 
 
 class Backend(Protocol):
-    """The machines on which the nodes of one cluster run, for one step of the launcher."""
+    """Controls a cluster's node processes for the duration of one launcher operation."""
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
-        """Find out the states of these nodes, for `ClusterDirectory.state`. Return why some are not known.
+        """Refresh `ClusterDirectory.state` for these nodes, and return errors for those whose state is unknown.
 
-        With `preflight`, also return why the machines of some cannot start them.
+        With `preflight`, also return errors for nodes that their hosts cannot start.
         """
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
     ) -> Mapping[str, LaunchStatus | StartFailed]:
-        """Start the nodes that are down, each at most once. Call this again and again: it also notices failed starts.
+        """Spawn each stopped node at most once. Poll this method to detect failed starts.
 
-        Nodes that already run are not in the result.
+        Nodes that are already running are omitted from the result.
         """
 
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
-        """Send a signal of STATE_BY_SIGNAL to nodes, and wait for its effect. Return the nodes that have got it."""
+        """Send a signal from `STATE_BY_SIGNAL`, wait for it to take effect, and return the signalled nodes."""
 
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
-        """Stop nodes, and the processes that stopped nodes have left behind. Return the nodes that ran.
+        """Stop nodes and kill the orphans of stopped nodes. Return the nodes that were running.
 
         Args:
-            graceful: send SIGTERM, so that tasks get their grace, and a leader transfers its leadership. Otherwise
-                send SIGQUIT, because the whole cluster stops or the nodes were removed.
+            graceful: send SIGTERM, which honours task grace periods and transfers leadership. Otherwise send SIGQUIT,
+                which suits a full cluster shutdown or nodes that were already removed.
         """
 
     async def delete(self, names: Collection[str]) -> None:
-        """Delete the files of stopped nodes that are not in the directory of the cluster."""
+        """Delete the files that these stopped nodes keep outside the cluster directory."""
 
     def close(self) -> None:
-        """Release what this object holds. The nodes continue to run."""
+        """Release the backend's resources, leaving the nodes running."""
 
 
 class LocalBackend:
-    """The `Backend` of a local cluster. `record` is None if it is damaged."""
+    """A `Backend` that runs nodes on this machine. `record` is None if it is corrupt."""
 
     def __init__(
         self, directory: ClusterDirectory, record: ClusterRecord | None, progress: Callable[[str], None]
@@ -93,17 +93,17 @@ class LocalBackend:
         self._progress = progress
         self._labels: dict[str, dict[str, str]] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._starting: list[NodeRecord] = []  # workers that were started, and do not listen yet
+        self._starting: list[NodeRecord] = []  # workers that were spawned but are not listening yet
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
-        """See `Backend`. Raises CliError if one of the nodes runs on another machine that has the same files."""
+        """Raise CliError if a node is running on another machine that shares this file system."""
         self._directory.require_local(names)
         return ()
 
     async def launch(
         self, record: ClusterRecord, nodes: Sequence[NodeRecord], *, moved: bool
     ) -> Mapping[str, LaunchStatus | StartFailed]:
-        """See `Backend`."""
+        """Spawn the nodes that are down, throttling workers to `MAX_STARTING_WORKERS`."""
         if not self._labels:
             self._labels = resource_split.assign_labels(
                 self._directory, record, [node.name for node in nodes]
@@ -115,7 +115,7 @@ class LocalBackend:
                 if node.name in self._processes:
                     self._check_alive(node.name)
                 elif (process := self._directory.live_process(node.name)) is not None:
-                    if is_exiting(process):  # it was just killed, and still has its ports and its lock
+                    if is_exiting(process):  # just killed, and still holding its ports and lock
                         results[node.name] = LaunchStatus.WAITING
                 elif node.worker and len(self._starting) >= MAX_STARTING_WORKERS:
                     results[node.name] = LaunchStatus.WAITING
@@ -127,10 +127,10 @@ class LocalBackend:
         return results
 
     def _spawn(self, record: ClusterRecord, node: NodeRecord, moved: bool) -> None:
-        """Start the process of a node, and write its ``pid.json``. Raises StartFailed."""
+        """Spawn a node and write its ``pid.json``. Raises StartFailed."""
         directory, name = self._directory, node.name
-        # Do not leave this to raftd. If no other member knows an earlier start, its join file lets it begin again,
-        # empty or from the old backup. That is always so in a cluster with a single member.
+        # raftd cannot always detect a lost store. If no peer remembers an earlier start, as in any single-member
+        # cluster, it would bootstrap again from its join file, either empty or from the old backup.
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
         labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
@@ -144,7 +144,7 @@ class LocalBackend:
             if (identity := identify(process.pid)) is not None:
                 directory.write_process(name, identity)
         except OSError as error:
-            if name in self._processes:  # the disk is full, for example: then the node cannot work either
+            if name in self._processes:  # a full disk, for example, would break the node as well
                 self._processes[name].kill()
                 self._processes[name].wait()
             raise start_errors.spawn_error(name, error) from error
@@ -152,14 +152,14 @@ class LocalBackend:
             self._starting.append(node)
 
     def _check_alive(self, name: str) -> None:
-        """Raise StartFailed if the process that was started for a node has ended."""
+        """Raise StartFailed if a spawned node has exited."""
         code = self._processes[name].poll()
-        # A killed command may have started this node, too. Then only the process that was second to its lock has ended.
+        # A killed command may have spawned the same node, in which case ours merely lost the race for the lock.
         if code is not None and self._directory.live_process(name) is None:
             raise start_errors.early_exit_error(self._directory, name, code)
 
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
-        """See `Backend`."""
+        """Signal the running nodes and wait for their process state to change."""
         running = {name: self._directory.live_process(name) for name in names}
         changed = {
             name: process for name, process in running.items() if process and send_signal(process, signum)
@@ -168,7 +168,7 @@ class LocalBackend:
         return list(changed)
 
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
-        """See `Backend`."""
+        """Stop the nodes and their orphans, escalating to SIGKILL after the grace period."""
         directory, record = self._directory, self._record
         targets = {name: process for name in names if (process := directory.live_process(name)) is not None}
         survivors = [
@@ -188,19 +188,19 @@ class LocalBackend:
         return list(targets)
 
     async def delete(self, names: Collection[str]) -> None:
-        """See `Backend`. There are none."""
+        """Do nothing: local nodes keep all their files in the cluster directory."""
 
     def close(self) -> None:
-        """See `Backend`."""
+        """Detach from the spawned processes."""
         for process in self._processes.values():
             if process.poll() is None:
-                process.returncode = 0  # the node continues alone; otherwise Popen would warn about that
+                process.returncode = 0  # suppress Popen's warning about a still-running child
 
 
 async def _wait_for_state(
     processes: Collection[ProcessIdentity], state: ProcessState, timeout_s: float
 ) -> None:
-    """Wait until each process is in this state or has ended, but at most `timeout_s`."""
+    """Wait up to `timeout_s` for every process to reach `state` or exit."""
 
     async def poll() -> str:
         remaining = [process for process in wait_for_exit(processes, 0) if get_state(process) is not state]
@@ -211,7 +211,7 @@ async def _wait_for_state(
 
 
 async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
-    """Wait until these processes have ended. Kill those that still run after `grace_s`."""
+    """Wait for the processes to exit, killing any that outlast `grace_s`."""
     await _wait_for_state(processes, ProcessState.GONE, grace_s)
     for process in processes:
         send_signal(process, signal.SIGKILL)

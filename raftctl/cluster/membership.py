@@ -1,7 +1,7 @@
-"""Adds, promotes and removes the nodes of a cluster, and finds the node that the word ``leader`` means.
+"""Client-side membership changes (add, promote, remove) and node name resolution.
 
-These functions only send requests, so they work for local clusters and for nodes on other machines. Each one looks at
-the cluster first and does what is left. After an interruption or a timeout, call it again with the same arguments.
+These functions use only RPCs, so they work for both local and remote clusters. Each inspects the cluster and performs
+only the remaining steps, so it can be retried with the same arguments after an interruption or timeout.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -18,22 +18,21 @@ from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 
 LEADER = "leader"
-"""The word that means the current leader wherever a command takes the name of a node."""
+"""An alias for the current leader, accepted wherever a command takes a node name."""
 
 PROBE_TIMEOUT_S = 2.0
-"""How long to wait for the answer of one node."""
 
 SLOW_PROBE_TIMEOUT_S = 10.0
-"""The same, if a slow node must not count as down. A node that is down refuses the connection at once."""
+"""Used where a slow node must not be mistaken for a stopped one, which refuses connections immediately."""
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
 async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PROBE_TIMEOUT_S) -> str:
-    """Return the name of the leader for the word ``leader``, and any other word unchanged.
+    """Resolve the ``leader`` alias to a node name. Other selectors are returned unchanged.
 
-    This does not wait for an election. If no node leads now, it raises the error that says why (exit code 4).
+    Does not wait for an election: without a leader, it raises an error that explains why (exit code 4).
     """
     if selector != LEADER:
         return selector
@@ -49,10 +48,10 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
 async def resolve_nodes(
     client: AsyncClient, selectors: Sequence[str], timeout_s: float = PROBE_TIMEOUT_S
 ) -> list[str]:
-    """Return the names that these words mean, each once. A word may be a list with commas, such as ``leader,n2``.
+    """Resolve selectors, which may be comma-separated as in ``leader,n2``, to unique node names.
 
     Raises:
-        UsageError: a word is empty, usually because a shell variable is not set. ``heal ""`` must not heal all nodes.
+        UsageError: a selector is empty, typically from an unset shell variable. ``heal ""`` must not heal all nodes.
     """
     if any(not selector.strip(",") for selector in selectors):
         raise UsageError("the name of a node is empty", "n1, n2 or leader")
@@ -61,7 +60,7 @@ async def resolve_nodes(
 
 
 async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
-    """Return what the node with this name or address says about itself; None if it is unknown or does not answer."""
+    """Query a node by name or address. Return None if it is unknown or unreachable."""
     try:
         return await client.admin.node_info(node, timeout_s=timeout_s)
     except (errors.Unavailable, errors.NodeNotFound):
@@ -69,13 +68,13 @@ async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TI
 
 
 async def is_worker(client: AsyncClient, name: str) -> bool:
-    """Return whether the cluster lists a worker with this name."""
+    """Return whether `name` is a registered worker."""
     nodes = (await client.status(recent_count=0, stale=True)).nodes
     return any(node.name == name and node.role == "worker" for node in nodes)
 
 
 async def check_member(client: AsyncClient, members: Membership, name: str) -> None:
-    """Raise CliError if this name is that of a worker (exit code 6), or of no node (exit code 3)."""
+    """Raise CliError if `name` is a worker (exit code 6) or is unknown (exit code 3)."""
     if members.member(name) is not None:
         return
     hint = f"one of: {', '.join(member.name for member in members.members)}, leader"
@@ -94,15 +93,15 @@ def check_name_is_free(members: Membership, name: str) -> None:
 
 
 class AddRejected(CliError):
-    """The request to add a member has failed, and certainly has had no effect."""
+    """A request to add a member failed and definitely had no effect."""
 
 
 class AddResult(Record):
     """The result of `add_member`.
 
     Attributes:
-        index: the log entry that has added the node; None if it was a member already.
-        members: all members afterwards.
+        index: the log index of the change, or None if the node was already a member.
+        members: the resulting membership.
     """
 
     store_id: str
@@ -121,16 +120,17 @@ async def add_member(
     force: bool = False,
     managed: bool = False,
 ) -> AddResult:
-    """Wait until a new node answers, add it to the cluster, and wait until it has its role and can run tasks.
+    """Add a node once it is reachable, then wait until it has its final role and can run tasks.
 
     Args:
-        learner: whether the node stays a learner.
-        old: a member to remove when the new node becomes a voter. It may be stopped afterwards.
-        force: remove `old` even if its blobs have too few verified copies elsewhere.
-        managed: the caller has created the node for this change. So if it is a member, an earlier call has added it.
+        learner: do not promote the node to voter.
+        old: a member to remove when the new node is promoted. It is safe to stop on return.
+        force: remove `old` even if its blobs have too few verified replicas elsewhere.
+        managed: the caller created the node for this change, so an existing member of that name indicates a retry
+            rather than a name conflict.
 
     Raises:
-        AddRejected: the cluster has refused the node. After any other error, the node may be a member.
+        AddRejected: the cluster rejected the node. After any other error, the node may have been added.
     """
     before, index = await client.admin.members(), None
     if (member := before.member(name)) is not None:
@@ -152,12 +152,12 @@ async def add_member(
             raise AddRejected(error.message, error.try_, error.exit_code) from error
 
     target_index = (
-        0  # when the new node has applied this entry, it knows the members, and can fetch blobs from them
+        0  # once the new node applies this index, it knows the members and can fetch their blobs
     )
 
     async def poll(members: Membership) -> str:
         nonlocal target_index
-        # This also tells the client the new address. It needs that if the new node replaces the only member.
+        # The client also discovers the new address here, which it needs if the only member is being replaced.
         infos, _ = await client.admin.ask_all_nodes()
         if members.member(name) is None:
             return f"{name} is not a member yet"
@@ -181,7 +181,7 @@ async def add_member(
         return "" if info.slots_ready else f"{name} is still starting slots"
 
     members = await _poll_members(client, poller, poll)
-    if members.member(old) is not None:  # it was the only voter, so no other one could have its blobs
+    if members.member(old) is not None:  # it was the sole voter, so no other voter could store its blobs
         return AddResult(store_id, index, await remove_member(client, poller, old, force=force))
     return AddResult(store_id, index, await _wait_for_removal(client, poller, old) if old else members)
 
@@ -189,7 +189,7 @@ async def add_member(
 async def _prepare_replacement(
     client: AsyncClient, poller: Poller, old: str, new: str, *, force: bool
 ) -> str:
-    """Return what the leader does before it replaces a member by a learner. Raise its refusal, or override it."""
+    """Return the progress of decommissioning `old`. If the leader rejects it, raise, or override with `force`."""
     try:
         if not force:
             return (await _poll_decommission(client, poller, old, new))[0]
@@ -212,7 +212,7 @@ async def _wait_for_node(client: AsyncClient, poller: Poller, name: str, address
         return ""
 
     await poller.until(poll)
-    # The client has checked the certificate, so this node belongs to the same cluster, and is not a worker.
+    # The client verified the certificate, so the node belongs to this cluster and is not a worker.
     if infos[0].name != name:
         problem = f"the node {infos[0].name} runs at {address}, not a new member {name}"
         raise CliError(problem, "choose another address: --at HOST:PORT", ExitCode.REJECTED)
@@ -220,7 +220,7 @@ async def _wait_for_node(client: AsyncClient, poller: Poller, name: str, address
 
 
 async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> NodeInfo:
-    """Wait until a new worker can run tasks, and return its answer. A worker registers by itself."""
+    """Wait until a new worker has registered itself and can run tasks, and return its info."""
     infos: list[NodeInfo] = []
 
     async def poll() -> str:
@@ -235,7 +235,7 @@ async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> Nod
 
 
 async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Membership:
-    """Make a learner a voter when it has caught up, and wait until it votes. Return all members afterwards."""
+    """Promote a learner once it has caught up, wait until it is a voter, and return the new membership."""
 
     async def poll(members: Membership) -> str:
         return explain_non_voter(members, name)
@@ -248,7 +248,7 @@ async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Memb
 
 
 def explain_non_voter(members: Membership, name: str) -> str:
-    """Return why a node is not a voter yet, as text for the user; empty if it is a voter."""
+    """Return a user-facing reason why the node is not yet a voter, or "" if it is one."""
     member = members.member(name)
     if member is None:
         return f"{name} is not a member"
@@ -258,7 +258,7 @@ def explain_non_voter(members: Membership, name: str) -> str:
 
 
 def describe_catch_up(leader: NodeInfo | None, name: str) -> str:
-    """Return how much of the log a learner has, as text for the user; empty if no leader knows the learner."""
+    """Describe a learner's replication progress, or return "" if no leader is tracking it."""
     if leader is None or (peer := next((p for p in leader.peers if p.name == name), None)) is None:
         return ""
     if peer.pending_snapshot is not None:
@@ -277,20 +277,20 @@ async def remove_member(
     force: bool = False,
     start_hint: Callable[[str], str] = local_start_hint,
 ) -> Membership:
-    """Remove a member, and wait until it may be stopped. Return the remaining members.
+    """Remove a member, wait until it is safe to stop, and return the new membership.
 
     Args:
-        force: remove it even if the quorum or some data is lost.
-        wake: returns the command to suggest for a voter that is down.
+        force: proceed even if this loses quorum or data.
+        start_hint: returns the command to suggest for starting a stopped voter.
     """
     members = await client.admin.members()
     if members.member(name) is not None:
-        if members.leads and not force:  # without a leader, the request fails and says why
+        if members.leads and not force:  # without a leader, let the request fail with the reason
             infos, _ = await client.admin.ask_all_nodes(timeout_s=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
-        with suppress(errors.NodeNotFound):  # the request of an interrupted command has removed it just now
+        with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
             await client.admin.remove_member(name, force=force, timeout_s=poller.remaining_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
@@ -298,17 +298,17 @@ async def remove_member(
 
 
 class ReplicaDeficit(Record):
-    """How many blobs and outputs of a member have too few copies elsewhere. None: it has not handed over its output."""
+    """A member's under-replicated blobs and task outputs. `output_count` is None if there was no output handoff."""
 
     blob_count: int = 0
     output_count: int | None = None
 
 
 async def decommission(client: AsyncClient, poller: Poller, name: str, successor: str = "") -> ReplicaDeficit:
-    """Wait until the other voters have the blobs and the output of a node. Return what still lacks copies.
+    """Wait until a node's blobs and task output are replicated to the other voters, and return any deficit.
 
     Raises:
-        InvalidChange: it is still a member, and must not be removed.
+        InvalidChange: the node is still a member and is not safe to remove.
     """
     deficit = ReplicaDeficit()
 
@@ -324,12 +324,12 @@ async def decommission(client: AsyncClient, poller: Poller, name: str, successor
 async def _poll_decommission(
     client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
-    """Return what the check still does (empty if it is done), and what lacks copies."""
+    """Return a progress message ("" when done) and the current replica deficit."""
     is_done, blob_count, output_count = await client.admin.check_departure(name, successor)
     deficit = ReplicaDeficit(blob_count, output_count)
     if is_done:
         return "", deficit
-    poller.restart()  # the leader ends the check if the transfers make no progress
+    poller.restart()  # safe, because the leader aborts if the transfers stall
     return f"verifying and copying the data of {name}" + f": {blob_count} blobs left" * bool(
         blob_count
     ), deficit
@@ -338,7 +338,7 @@ async def _poll_decommission(
 def check_quorum_without(
     name: str, members: Membership, reachable: Collection[str], start_hint: Callable[[str], str]
 ) -> None:
-    """Raise CliError if the cluster would have no quorum without this voter. Then it could not add members any more."""
+    """Raise CliError if removing this voter would lose quorum, after which no member could be added."""
     voters = [voter.name for voter in members.voters if voter.name != name]
     down = [other for other in voters if other not in reachable]
     up_count = len(voters) - len(down)
@@ -353,8 +353,8 @@ def check_quorum_without(
 async def _wait_for_removal(
     client: AsyncClient, poller: Poller, name: str, *, force: bool = False
 ) -> Membership:
-    """Wait until a removed member may be stopped. Return the remaining members."""
-    index = 0  # nodes that have applied this log entry have applied the removal; 0: not known yet
+    """Wait until a removed member is safe to stop, and return the new membership."""
+    index = 0  # a log index at or after the removal; 0 until known
 
     async def poll(members: Membership) -> str:
         nonlocal index
@@ -376,15 +376,15 @@ async def _wait_for_removal(
 def explain_pending_removal(
     name: str, members: Membership, has_applied: Mapping[str, bool], *, force: bool
 ) -> str:
-    """Return why a removed member may not be stopped yet, as text for the user; empty if it may.
+    """Return a user-facing reason why a removed member must keep running, or "" if it is safe to stop.
 
     A majority of the remaining voters must have applied the removal. Until then, the removed node may be the only one
-    that can send this log entry to the others.
+    able to replicate that entry.
 
     Args:
-        has_applied: for each node that answers, whether it has applied the removal.
-        force: do not wait for a majority, because too many voters may be down for good. One voter is enough: if the
-            others start again, they can elect it. If no voter answers, do not wait at all.
+        has_applied: whether each reachable node has applied the removal.
+        force: do not require a majority, which may be permanently lost. One voter suffices, since the others can elect
+            it if they return. If no voter is reachable, do not wait at all.
     """
     applied = [has_applied[voter.name] for voter in members.voters if voter.name in has_applied]
     if force:
@@ -396,7 +396,7 @@ def explain_pending_removal(
 
 
 async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) -> None:
-    """Wait until the name of a removed member is free: until its lease, and those of its tasks, have ended."""
+    """Wait until a removed member's node and task leases expire, which frees its name."""
 
     async def poll() -> str:
         nodes = (await client.status(recent_count=0)).nodes
@@ -407,15 +407,15 @@ async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) 
 
 
 async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_dead: bool) -> None:
-    """Delete the record of a stopped worker. The cluster refuses this until the worker's lease has expired.
+    """Deregister a stopped worker, retrying until its lease has expired.
 
     Args:
-        is_dead: whether its tasks have certainly ended. Otherwise, also wait until their leases have expired.
+        is_dead: its tasks are known to have stopped, so there is no need to wait for their leases too.
     """
 
     async def poll() -> str:
         try:
-            with suppress(errors.NodeNotFound):  # the record is deleted already
+            with suppress(errors.NodeNotFound):  # already deregistered
                 if is_dead:
                     await client.admin.declare_node_dead(name, timeout_s=PROBE_TIMEOUT_S)
                 await client.admin.forget_node(name, timeout_s=PROBE_TIMEOUT_S)
@@ -433,7 +433,7 @@ async def _poll_members(
     *,
     needs_leader: bool = True,
 ) -> Membership:
-    """Wait until `condition` accepts the members, and return them. With `needs_leader`, only a leader's answer counts."""
+    """Poll the membership until `condition` returns "". With `needs_leader`, ignore responses from non-leaders."""
     members = Membership(())
 
     async def poll() -> str:

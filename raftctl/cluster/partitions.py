@@ -1,7 +1,7 @@
-"""Cuts between the nodes of a local cluster: which pairs a fault cuts, their file, and how they are shown.
+"""Injected network partitions for local clusters.
 
-A cut is a pair of node names: messages from the first node to the second are dropped. All cuts of a cluster are in one
-file, which every node reads (`raftd.transport.partitions`).
+A partition is a set of one-way cuts between nodes. A cluster's cuts are stored in a single file that every node reads
+(see `raftd.transport.partitions`).
 """
 
 import json
@@ -15,14 +15,14 @@ from raftctl.errors import UsageError
 LOCK_TIMEOUT_S = 10.0
 
 Cut = tuple[str, str]
-"""(from, to): messages from the first node to the second are dropped."""
+"""A (sender, receiver) pair whose messages are dropped."""
 
 
 def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]:
-    """Return the cuts between these groups. The other nodes of `names` form one more group.
+    """Return the cuts that separate `groups`. Any remaining `names` form an additional group.
 
     Raises:
-        UsageError: a node is in two groups, or all nodes are in one.
+        UsageError: groups overlap, or one group contains every node.
     """
     example = "raftctl partition n1,n2 n3,n4,n5"
     grouped = [name for group in groups for name in group]
@@ -35,20 +35,20 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Cut]
 
 
 def isolate(targets: Collection[str], names: Sequence[str]) -> set[Cut]:
-    """Return the cuts that isolate each of the chosen nodes from all other nodes of `names`."""
+    """Return the cuts that isolate each target from all other nodes."""
     return {pair for pair in permutations(names, 2) if pair[0] in targets or pair[1] in targets}
 
 
 def update_cuts(
     directory: ClusterDirectory, *, add: Iterable[Cut] = (), remove: Iterable[Cut] = (), clear: bool = False
 ) -> None:
-    """Change the cuts of a cluster. When this returns, the change holds for all nodes, also for those that start later.
+    """Update the cuts file. On return, the change applies to all nodes, including those started later.
 
-    Cuts of nodes that the cluster no longer has are dropped, because a later node may get the same name. This does not
-    take the cluster's lock, so a partition can be healed while ``cluster start`` still waits for a leader.
+    Cuts involving removed nodes are dropped, because their names may be reused. The cluster lock is not taken, so a
+    partition can be healed while ``cluster start`` is waiting for a leader.
 
     Args:
-        clear: remove all earlier cuts first. This also replaces a damaged file.
+        clear: discard the existing cuts first. This also repairs a corrupt file.
     """
     with lock_cluster(f"{directory.name}.cuts", LOCK_TIMEOUT_S, str(directory.partitions_file)):
         existing = frozenset() if clear else directory.read_partitions().difference(remove)
@@ -57,21 +57,20 @@ def update_cuts(
         if cuts:
             replace_file(directory.partitions_file, json.dumps(cuts) + "\n")
         else:
-            directory.partitions_file.unlink(missing_ok=True)  # this works on a full disk, too
+            directory.partitions_file.unlink(missing_ok=True)  # works even on a full disk
 
 
 def find_exact_groups(cuts: Iterable[Cut], names: Sequence[str]) -> list[list[str]] | None:
-    """Return the groups that ``partition`` would need to make exactly these cuts; None if it cannot make them."""
+    """Invert `partition`: return the groups that yield exactly these cuts, or None if there are none."""
     cut_set = set(cuts)
     groups = connected_components(cut_set, names)
     return groups if _cuts_between(groups) == cut_set else None
 
 
 def format_cuts(cuts: Iterable[Cut], names: Sequence[str]) -> str:
-    """Return the cuts as text for the user; empty if there are none.
+    """Format cuts for display, or return "" if there are none.
 
-    ``n1 n2 | n3 n4 n5`` are groups that cannot reach each other. ``n1 -> n2`` means that only messages from n1 to n2
-    are dropped.
+    ``n1 n2 | n3 n4 n5`` denotes mutually unreachable groups, and ``n1 -> n2`` a one-way cut.
     """
     cut_set = set(cuts)
     groups = connected_components(cut_set, names)
@@ -85,11 +84,11 @@ def format_cuts(cuts: Iterable[Cut], names: Sequence[str]) -> str:
 
 
 def connected_components(cuts: set[Cut], names: Sequence[str]) -> list[list[str]]:
-    """Return the groups of nodes between which the cuts drop all messages."""
+    """Group the nodes into weakly connected components, between which all messages are dropped."""
     unvisited, groups = list(names), []
     while unvisited:
         group = [unvisited.pop(0)]
-        for member in group:  # the loop also reaches the nodes that it adds to `group`
+        for member in group:  # breadth-first search: `group` grows during iteration
             neighbours = [
                 name for name in unvisited if (member, name) not in cuts or (name, member) not in cuts
             ]
@@ -105,6 +104,6 @@ def _cuts_between(groups: Sequence[Sequence[str]]) -> set[Cut]:
 
 
 def find_isolated(cuts: Iterable[Cut], names: Sequence[str]) -> list[str]:
-    """Return the nodes that are cut off from all other nodes. One cut direction is enough."""
+    """Return the nodes whose links to all peers are cut in at least one direction."""
     links = {frozenset(pair) for pair in cuts}
     return [name for name in names if all({name, peer} in links for peer in names if peer != name)]

@@ -1,8 +1,8 @@
-"""The ports of local clusters.
+"""Port allocation for local clusters.
 
-A node has three ports: for clients, for other nodes, and for metrics (`node_ports`). In this module, the port of a node
-is the first. A node keeps its ports as long as no other program takes one. Ports are chosen outside of the range that
-the system uses for outgoing connections: while a cluster is stopped, any connection could take a port of that range.
+Each node uses a client, a peer and a metrics port; "port" alone means the client port. A node keeps its ports unless
+another process takes one. They are allocated outside the ephemeral range, where any outgoing connection could claim
+them while the cluster is stopped.
 """
 
 import errno
@@ -22,36 +22,36 @@ from raftd.base.addresses import MAX_PORT, node_port
 PORTS = range(10_000, MAX_PORT - 1)
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 DEFAULT_EPHEMERAL_RANGE = range(32_768, 65_536)
-"""The ports for outgoing connections if EPHEMERAL_RANGE_FILE does not exist: the defaults of Linux, macOS and the BSDs."""
+"""Covers the defaults of Linux, macOS and the BSDs."""
 FALLBACK_ATTEMPTS = 1_000
-"""How often to let the system choose a port after all ports in `PORTS` were tried."""
+"""The number of OS-assigned ports to try once `PORTS` is exhausted."""
 
 
 def node_ports(port: int) -> tuple[int, int, int]:
-    """Return the ports of a node: for clients, for other nodes, and for metrics."""
+    """Return a node's client, peer and metrics ports."""
     return port, node_port(port), port + 2
 
 
 def metrics_address(node: NodeRecord) -> str:
-    """Return the address at which Prometheus can read the metrics of a node, if the cluster has metrics."""
+    """Return the Prometheus scrape address that a node uses if metrics are enabled."""
     return f"{HOST}:{node_ports(node.port)[2]}"
 
 
 @contextmanager
 def reserve_ports(count: int, timeout_s: float) -> Iterator[tuple[int, ...]]:
-    """Yield free ports that no cluster of this user has.
+    """Yield free ports that none of this user's clusters has reserved.
 
-    The ``with`` block must write the ports to the record of a cluster. Until the block ends, no other command chooses
-    ports. Wait for that command for at most `timeout_s` seconds.
+    The ``with`` body runs under the port allocation lock and must save the ports in a cluster record. `timeout_s`
+    limits the wait for that lock.
     """
     with lock_cluster(".ports", timeout_s, "the list of ports"):
         yield find_free_ports(count, _find_reserved_ports())
 
 
 def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ...]:
-    """Return free ports for `count` nodes. None of their ports is in `reserved`.
+    """Return free client ports for `count` nodes, none of whose ports is in `reserved`.
 
-    Another program may still take one of them.
+    The ports are not held open, so another process may still take them.
     """
     with ExitStack() as stack:
         ports: list[int] = []
@@ -72,10 +72,10 @@ def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ..
 
 
 def _try_bind(sock: socket.socket, port: int) -> bool:
-    """Bind a socket to a loopback port. Return False if this port is not free, but others may be.
+    """Bind a socket to a loopback port, returning False if that port is unavailable.
 
     Raises:
-        CliError: no port can be used, for example because this machine has only IPv6.
+        CliError: no port can be bound, for example on an IPv6-only machine.
     """
     if port > MAX_PORT:
         return False
@@ -92,10 +92,10 @@ def _try_bind(sock: socket.socket, port: int) -> bool:
 
 
 def find_port_conflict(port: int) -> int | None:
-    """Return which port of a node is used by another socket, to listen or for an outgoing connection; None if none."""
+    """Return the first of a node's ports that a listener or an outgoing connection is using, or None."""
     for candidate in node_ports(port):
         with socket.socket() as probe:
-            # Servers set this option too. Without it, a closed connection in TIME_WAIT would count as using the port.
+            # Like the servers, ignore connections in TIME_WAIT.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if not _try_bind(probe, candidate):
                 return candidate
@@ -103,7 +103,7 @@ def find_port_conflict(port: int) -> int | None:
 
 
 def is_listening(port: int, host: str = HOST) -> bool:
-    """Return whether a program accepts connections on this port."""
+    """Return whether the port accepts connections."""
     try:
         with socket.create_connection((host, port), timeout=0.5):
             return True
@@ -112,7 +112,7 @@ def is_listening(port: int, host: str = HOST) -> bool:
 
 
 def _candidates() -> Iterator[int]:
-    """Yield ports in random order, and then 0 a number of times, which lets the system choose a port."""
+    """Yield the non-ephemeral ports in random order, then fall back to 0 (OS-assigned)."""
     ports = list({*PORTS}.difference(_read_ephemeral_range()))
     random.shuffle(ports)
     yield from ports
@@ -128,7 +128,7 @@ def _read_ephemeral_range() -> range:
 
 
 def _find_reserved_ports() -> set[int]:
-    """Return all ports of the local clusters of this user, also of stopped ones."""
+    """Return the ports of all this user's clusters, including stopped ones."""
     ports: set[int] = set()
     for name in cluster_names():
         try:

@@ -1,4 +1,4 @@
-"""When the nodes of a local cluster are ready: they follow the leader, have applied its log, and can run tasks."""
+"""Readiness checks. A node is ready when it follows the leader, has caught up with its log and can run tasks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -22,14 +22,14 @@ _PLURALS = {"does": "do", "has": "have", "is": "are", "knows": "know", "follows"
 
 
 async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
-    """Ask nodes for their state, all at the same time. Return the answers by name."""
+    """Query the nodes concurrently and return their responses by name."""
     infos = {}
 
     async def probe(node: NodeRecord) -> None:
-        # Skip closed ports: after a failed connection, gRPC would pause before it tries again.
+        # Skip closed ports: a failed connection would trigger gRPC's reconnect backoff.
         if not await _is_port_open(node):
             return
-        with suppress(RaftdError):  # the node is missing in the result
+        with suppress(RaftdError):  # omit the node from the result
             info = await client.admin.node_info(
                 node.name if node.worker else node.address, timeout_s=PROBE_TIMEOUT_S
             )
@@ -40,14 +40,14 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
 
 
 async def _is_port_open(node: NodeRecord) -> bool:
-    """Return whether the port of a node is open. That of a worker on a host is not known, and counts as open."""
+    """Return whether a node is listening. An ssh worker's port is unknown and assumed to be open."""
     if not node.ssh:
         return is_listening(node.port)
     return node.worker or await asyncio.to_thread(is_listening, node.port, node.host)
 
 
 async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
-    """Return the nodes that do not serve yet. A local worker only has to listen: it answers only through members."""
+    """Return the nodes that are not serving yet. Local workers need only listen, as queries go through members."""
     local_workers = [node for node in nodes if node.worker and not node.ssh]
     serving = {*await probe_nodes(client, [node for node in nodes if node not in local_workers])}
     serving |= {node.name for node in local_workers if is_listening(node.port)}
@@ -55,7 +55,7 @@ async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord]) -> 
 
 
 async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> ClusterView:
-    """Return a view for a check. Wait briefly if blobs have too few copies, which is normal after ``node add``."""
+    """Fetch a cluster view, briefly waiting out under-replicated blobs, which are normal after ``node add``."""
     view = await fetch_view()
 
     async def poll() -> str:
@@ -70,11 +70,11 @@ async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> 
 
 
 def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) -> str:
-    """Return what a node lacks, such as ``does not answer``; empty if it is ready.
+    """Return why a node is not ready, as a verb phrase such as ``knows no leader``, or "" if it is ready.
 
     Args:
-        info: the answer of the node; None if there is none.
-        index: the last log entry that the node must have applied.
+        info: the node's response, or None if it is unreachable.
+        index: the log index that the node must have applied.
     """
     if info is None:
         return UNREACHABLE
@@ -88,7 +88,7 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
 
 
 def format_reasons(reasons: Mapping[str, str]) -> str:
-    """Return what nodes lack as a sentence, such as ``n1, n2 do not answer; n3 knows no leader``."""
+    """Group nodes by reason, as in ``n1, n2 know no leader; n3 is still starting slots``."""
     groups: dict[str, list[str]] = {}
     for name, reason in reasons.items():
         groups.setdefault(reason, []).append(name)
@@ -99,6 +99,6 @@ def format_reasons(reasons: Mapping[str, str]) -> str:
 
 
 def _pluralize(reason: str) -> str:
-    """Return the plural of a verb and its object: "do not answer" for "does not answer"."""
+    """Pluralize the leading verb: "knows no leader" becomes "know no leader"."""
     verb, _, rest = reason.partition(" ")
     return f"{_PLURALS[verb]} {rest}"

@@ -1,7 +1,7 @@
-"""How the nodes of a local cluster divide the memory and the GPUs of the machine, so that nothing is offered twice.
+"""Splits the machine's memory and GPUs among a local cluster's nodes without oversubscription.
 
-A share changes only while its node is down, because running tasks may use all of it. So a node that is added gets only
-what no other node has. If no node runs, the machine is divided anew.
+A share changes only while its node is down, because running tasks may be using all of it. A new node therefore receives
+only unassigned resources. The split is recomputed from scratch when no node is running.
 """
 
 from collections.abc import Collection, Mapping
@@ -18,7 +18,7 @@ from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL
 
 
 class Share(Record):
-    """A part of the memory of the machine, and the names of some of its GPUs."""
+    """An amount of memory and a set of GPU ids."""
 
     memory_mib: int = 0
     gpus: tuple[str, ...] = ()
@@ -28,8 +28,8 @@ class ResourceSplit(Record):
     """The contents of ``shares.json``.
 
     Attributes:
-        whole: what the cluster has. It is stored because a later command may see other GPUs, or other names for them.
-        nodes: the shares by the names of the nodes.
+        whole: the cluster's total, persisted because a later command may see different GPUs or GPU ids.
+        nodes: the shares by node name.
     """
 
     whole: Share
@@ -39,13 +39,13 @@ class ResourceSplit(Record):
 def assign_labels(
     directory: ClusterDirectory, record: ClusterRecord, starting: Collection[str]
 ) -> dict[str, dict[str, str]]:
-    """Give shares to the nodes that are about to start, and return the labels of each node. Hold the cluster's lock.
+    """Assign shares to the starting nodes and return every node's labels. Requires the cluster lock.
 
     Raises:
-        CorruptState: the shares of the running nodes cannot be read.
-        RaftdError: the settings file has invalid labels.
+        BrokenState: the running nodes' shares are unreadable.
+        RaftdError: the config file has invalid labels.
     """
-    # Pass on the labels of the settings file, because `--label` replaces all of them.
+    # `--label` overrides all labels in the config file, so include them.
     configured = read_labels(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.live_process(name) is None}
     previous = None if down == set(record.names) else _read_split(directory)
@@ -63,7 +63,7 @@ def assign_labels(
 def split_resources(
     previous: ResourceSplit, record: ClusterRecord, down: Collection[str], starting: Collection[str]
 ) -> ResourceSplit:
-    """Divide what the other nodes do not have among those that start, and those that have never had a share."""
+    """Split the unassigned resources among the nodes that are starting or have never had a share."""
     replaced = {node.replaces for node in record.nodes}
     shares, recipients = {}, []
     for node in record.nodes:
@@ -83,13 +83,13 @@ def split_resources(
 
 
 def has_share(directory: ClusterDirectory, name: str) -> bool:
-    """Return whether a node has got memory or GPUs. Raises CorruptState."""
+    """Return whether a node is assigned any memory or GPUs. Raises BrokenState."""
     split = _read_split(directory)
     return split is not None and split.nodes.get(name, Share()) != Share()
 
 
 def _read_split(directory: ClusterDirectory) -> ResourceSplit | None:
-    """Return the shares; None if no node has got one yet."""
+    """Load the saved split, or return None if there is none yet."""
     try:
         return decode(read_small(directory.resource_split_file), ResourceSplit)
     except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""How the process of a node is started from its join file.
+"""Spawns local node processes.
 
-A node is detached: it has its own session, has no stdin, and writes to files. So it outlives the command that has
-started it, and that command's terminal.
+Nodes are detached: each runs in its own session, without stdin, and logs to files, so it outlives the spawning command
+and its terminal.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, Node
 if TYPE_CHECKING:
     from plumbum.commands.base import BaseCommand
 
-# Nodes must not get these variables, which would override the options in cluster.json, or name another cluster.
+# If inherited, these variables would override cluster.json or select a different cluster.
 _EXCLUDED_PREFIXES = ("RAFTD_", "RAFTCTL_")
 
 
 def raftd() -> BaseCommand:
-    """Return the command ``raftd`` of this Python installation."""
+    """Return the ``raftd`` command for the current interpreter."""
     from plumbum import local
 
     return local[sys.executable]["-m", "raftd"]
@@ -37,11 +37,11 @@ def raftd() -> BaseCommand:
 def spawn(
     run_command: BaseCommand, join_file: Path, directory: Path, environment: Mapping[str, str]
 ) -> subprocess.Popen[bytes]:
-    """Start a node, and return at once.
+    """Spawn a node without waiting for it.
 
     Args:
-        run: ``raftd run``, with the options that the join file does not contain.
-        directory: where the node runs, and where it keeps its data and its logs.
+        run_command: ``raftd run`` with any options that the join file does not supply.
+        directory: the node's working directory, which also holds its data and logs.
     """
     command = run_command[
         f"--join-file={join_file}",
@@ -64,14 +64,14 @@ def spawn(
 
 
 def build_common_args(options: ClusterOptions) -> list[str]:
-    """Return the options of ``raftd run`` that are the same on this machine and on hosts."""
-    # If no kind is allowed, pass an empty one: without any --allow, the settings file would decide.
+    """Return the ``raftd run`` arguments shared by local and ssh nodes."""
+    # Pass an empty --allow rather than none, which would defer to the config file.
     args = [f"--allow={kind}" for kind in options.allow or ("",)]
     return args if options.log_format == "text" else [*args, f"--log-format={options.log_format}"]
 
 
 def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
-    """Return the options of ``raftd run`` for a node of a local cluster."""
+    """Return the ``raftd run`` arguments for a local node."""
     options = record.options
     args = [
         f"--name={node.name}",
@@ -89,13 +89,13 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         args += slow_elections.NODE_OPTIONS
     if options.config is not None:
         args.append(f"--config={directory.config_file}")
-    # Pass the addresses of the other members, because their ports may have changed while this node was down.
+    # Peer ports may have changed while this node was down.
     peers = [peer for peer in record.members if peer != node] if node in record.members else []
     return [*args, *(f"--peer={peer.peer_spec}" for peer in peers)]
 
 
 def build_environment(mark: str) -> dict[str, str]:
-    """Return the environment of a node: that of this process, without variables that configure raftd or raftctl."""
+    """Return a node's environment: the current one, without raftd and raftctl settings."""
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)
     }
@@ -106,9 +106,9 @@ def build_environment(mark: str) -> dict[str, str]:
 
 
 def _build_python_path(inherited: str) -> str:
-    """Return PYTHONPATH for a node. Its entries are absolute, because the node runs in another directory.
+    """Return a node's PYTHONPATH, made absolute because the node has a different working directory.
 
-    If raftd is not installed, for example in a checkout, add the directory that contains it.
+    If raftd is not installed, as in a source checkout, its parent directory is prepended.
     """
     entries = [os.path.abspath(entry) for entry in inherited.split(os.pathsep) if entry]
     spec = importlib.util.find_spec("raftd")

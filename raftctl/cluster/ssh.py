@@ -1,4 +1,4 @@
-"""`Shell`: runs scripts on another host, over ssh with the user's own settings. It does not know about nodes."""
+"""Remote script execution over ssh, using the user's ssh configuration."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ from raftctl.errors import CliError
 
 CONNECT_TIMEOUT_S = 10
 SCRIPT_TIMEOUT_S = 60.0
-"""How long a script may take. A host can answer and still hang, for example if its home directory does."""
+"""A reachable host can still hang, for example on an unresponsive home directory."""
 
 _OPTIONS = (
     "-oBatchMode=yes",
@@ -27,41 +27,41 @@ _OPTIONS = (
     "-oServerAliveInterval=5",
     "-oRemoteCommand=none",
     "-oClearAllForwardings=yes",
-    "-oForwardAgent=no",  # the node and the tasks of all users would inherit the user's keys and screen
+    "-oForwardAgent=no",  # or every user's tasks would inherit this user's keys and display
     "-oForwardX11=no",
 )
-_OUTPUT_MARKER = "-- the output begins --"  # a login shell may print a banner before
+_OUTPUT_MARKER = "-- the output begins --"  # a login shell may print a banner first
 
 T = TypeVar("T")
 
 
 class HostError(CliError):
-    """ssh or a script has failed. The message does not name the host."""
+    """An ssh or remote script failure. The message omits the host name."""
 
 
 def _find_ssh() -> BaseCommand:
     if (program := shutil.which("ssh")) is None:
         raise CliError("this machine has no program ssh", "install OpenSSH's client")
-    # plumbum has read the environment when it was imported, and it may have changed since. BatchMode does not apply to
-    # a jump host, whose ssh could open a window to ask for a password.
+    # plumbum's import-time snapshot of the environment may be stale. BatchMode does not apply to jump hosts, so disable
+    # graphical password prompts separately.
     return local[program].with_env(**{**os.environ, "SSH_ASKPASS_REQUIRE": "never"})
 
 
 def resolve_host(target: str) -> str:
-    """Return the real name of ``[USER@]HOST``, which may be an alias in the user's settings. This does not connect."""
+    """Resolve ``[USER@]HOST``, which may be an ssh config alias, to a host name without connecting."""
     _, text, _ = _find_ssh()["-G", target].run(
         retcode=None
-    )  # if the settings are wrong, connecting will say so
+    )  # config errors surface on connect
     names = (line.removeprefix("hostname ") for line in text.splitlines() if line.startswith("hostname "))
     return next(names, target.rpartition("@")[2])
 
 
 class _Machine(SshMachine):
-    """Reports each ssh process as soon as it exists, so that another thread can end one that hangs."""
+    """An `SshMachine` that reports each ssh process on spawn, so that another thread can kill it if it hangs."""
 
     def __init__(self, target: str, on_spawn: Callable[["subprocess.Popen[bytes]"], None]) -> None:
         self._on_spawn = on_spawn
-        # Without a terminal (new_session), ssh cannot ask anything. Nothing is copied with scp.
+        # new_session detaches ssh from the terminal, so it cannot prompt. scp is never used.
         super().__init__(
             target,
             ssh_command=_find_ssh(),
@@ -77,12 +77,12 @@ class _Machine(SshMachine):
         return process
 
     def run(self, script: str) -> tuple[int | None, str, str]:
-        # Use the connection that is open already: each command of plumbum would open another one.
+        # Reuse the session; plumbum commands would each open a new connection.
         return self._session.run(f"(\n{script}\n) </dev/null 2>&1", retcode=None)
 
 
 class Shell:
-    """One connection to ``[USER@]HOST``, which is opened by the first script. Methods raise HostError."""
+    """A lazily opened connection to ``[USER@]HOST``. Methods raise HostError."""
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -92,10 +92,9 @@ class Shell:
         self._is_closed = False
 
     async def run(self, script: str, extra_s: float = 0) -> str:
-        """Run a script with ``/bin/sh``, and return what it has printed, which must be less than 64 KiB.
+        """Run a ``/bin/sh`` script and return its output, which must be under 64 KiB.
 
-        The script is sent on the standard input, so other users cannot see secrets in it. It may take `extra_s`
-        longer than other scripts.
+        The script is sent on stdin, which hides any secrets in it from other users. `extra_s` extends the timeout.
         """
         code, text, _ = await self._call(lambda machine: machine.run(script), SCRIPT_TIMEOUT_S + extra_s)
         if code:
@@ -105,7 +104,7 @@ class Shell:
         return text
 
     async def stream(self, command: str, write: Callable[[str], None]) -> None:
-        """Run one line with ``/bin/sh``, and show all that it prints. Its input ends when this shell is closed."""
+        """Stream the output of a one-line ``/bin/sh`` command to `write`. Its stdin stays open until `close`."""
 
         def read(machine: _Machine) -> None:
             process = machine.popen(["/bin/sh"], ["-T"], new_session=True)
@@ -135,13 +134,13 @@ class Shell:
         except TimeoutError:
             self._kill()
             raise HostError("its shell does not answer", f"ssh {self._target} true") from None
-        except (EOFError, BrokenPipeError) as error:  # plumbum's errors about ssh are EOFErrors
+        except (EOFError, BrokenPipeError) as error:  # plumbum's ssh errors subclass EOFError
             if isinstance(error, BrokenPipeError) and timeout_s is None:
-                raise  # the reader of `write` has gone
+                raise  # the pipe behind `write` was closed
             raise self._connection_error(getattr(error, "stderr", "")) from None
 
     def _run_in_thread(self, func: Callable[[], T]) -> asyncio.Future[T]:
-        """Run `func` in a daemon thread: a ControlMaster may keep the pipes of a killed ssh open for ever."""
+        """Run `func` in a daemon thread, since a ControlMaster can hold a killed ssh's pipes open indefinitely."""
         future = Future[T]()
 
         def run() -> None:
@@ -156,7 +155,7 @@ class Shell:
         return asyncio.wrap_future(future)
 
     def _connection_error(self, output: str) -> HostError:
-        """Return the error of an ssh that has ended. `output` is the part of its stderr that was read already."""
+        """Return the error for an ssh process that exited. `output` is the stderr read so far."""
         self._kill()
         with suppress(ValueError):  # plumbum may have closed the pipe
             if (stderr := self._processes[-1].stderr) is not None:
@@ -175,18 +174,18 @@ class Shell:
         self._is_closed = True
         for process in self._processes:
             if process.returncode is None:
-                with suppress(ProcessLookupError, PermissionError):  # macOS refuses this for a zombie
-                    os.killpg(process.pid, signal.SIGKILL)  # with the process of a ProxyCommand
+                with suppress(ProcessLookupError, PermissionError):  # macOS raises EPERM for a zombie
+                    os.killpg(process.pid, signal.SIGKILL)  # includes any ProxyCommand
 
     def close(self) -> None:
-        """End the connection, also while a script runs."""
+        """Close the connection, even if a script is running."""
         self._kill()
         if self._thread is not None:
             self._thread.join(1.0)
             if self._thread.is_alive():
-                return  # closing a pipe would wait for the thread that reads it
+                return  # closing a pipe would block on its reader thread
         for process in self._processes:
-            with suppress(BrokenPipeError), process:  # this closes its pipes, and waits for it
+            with suppress(BrokenPipeError), process:  # closes the pipes and reaps the process
                 pass
 
 

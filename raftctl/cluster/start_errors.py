@@ -1,4 +1,4 @@
-"""Why a node of a local cluster did not start, and what to do about it."""
+"""Node startup errors, with diagnostics and recovery hints."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ RETRY_HINT = "fix the cause, then run the same command again"
 
 _TAIL_LIMIT_BYTES = 64 * 1024
 _MIN_FREE_BYTES = 4096
-_STORAGE_EXIT_CODE = 3  # raftd ends with this code if it cannot use its data directory
+_STORAGE_EXIT_CODE = 3  # raftd's exit code for an unusable data directory
 
 
 class StartFailed(CliError):
-    """A node did not start. `log_lines` are its last log lines."""
+    """A node failed to start. `log_lines` holds its log tail."""
 
     def __init__(
         self, node: str, message: str, log_lines: Sequence[str], try_: str = "", remedy: Remedy = Remedy.NONE
@@ -35,16 +35,16 @@ class StartFailed(CliError):
 
     @property
     def failures(self) -> tuple[StartFailed, ...]:
-        """Return the error of each node."""
+        """The per-node errors."""
         return (self,)
 
 
 class HostFailed(StartFailed):
-    """The host of a node cannot be reached or used."""
+    """A node's host is unreachable or unusable."""
 
 
 class NodesFailed(StartFailed):
-    """The errors of several nodes that did not start."""
+    """One or more nodes failed to start."""
 
     def __init__(self, failures: Sequence[StartFailed]) -> None:
         hint = "; ".join(dict.fromkeys(error.try_ for error in failures if not isinstance(error, HostFailed)))
@@ -53,16 +53,16 @@ class NodesFailed(StartFailed):
 
     @property
     def failures(self) -> tuple[StartFailed, ...]:
-        """Return the error of each node."""
+        """The per-node errors."""
         return self._failures
 
 
 class NotReady(NodesFailed):
-    """Nodes were not ready in time. They continue to run. Exit code 124.
+    """Nodes did not become ready before the timeout, and are left running. Exit code 124.
 
     Args:
-        missing: these nodes, and what each of them lacks.
-        failures: the errors of other nodes, which have ended.
+        reasons: why each node is not ready, by name.
+        failures: the errors of other nodes that exited.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class NotReady(NodesFailed):
 
 
 class Degraded(NodesFailed):
-    """A cluster whose nodes did not all start. Exit code 7, or 4 if too few members run for a quorum."""
+    """Only part of the cluster started. Exit code 7, or 4 if it has no quorum."""
 
     def __init__(self, record: ClusterRecord, failures: Sequence[StartFailed]) -> None:
         super().__init__(failures)
@@ -95,7 +95,7 @@ class Degraded(NodesFailed):
         count = sum(node.name not in lost for node in record.members)
         self.message = f"no quorum: {count} of {len(record.members)} members run; {self.message}"
         self.exit_code = ExitCode.UNAVAILABLE
-        # `node replace` needs a quorum, so advise a recovery instead. --moved works without a quorum.
+        # `node replace` needs a quorum (unlike --moved), so suggest recovery instead.
         remedies = {error.remedy for error in failures}
         if Remedy.RECOVER in remedies:
             self.try_ = failed_entry_hint(record.name)
@@ -104,7 +104,7 @@ class Degraded(NodesFailed):
 
 
 class HostsFailed(CliError):
-    """A step has failed on some hosts, so the states of their nodes are not known. Exit code 4."""
+    """An operation failed on some hosts, leaving their nodes in an unknown state. Exit code 4."""
 
     def __init__(self, summary: str, failures: Sequence[StartFailed]) -> None:
         super().__init__(f"{summary}; {_summarize(failures)}", RETRY_HINT, ExitCode.UNAVAILABLE)
@@ -112,7 +112,7 @@ class HostsFailed(CliError):
 
 
 def _summarize(failures: Sequence[StartFailed]) -> str:
-    """Return the messages of several nodes. Of hosts, return only the names: `_format_host_errors` has the rest."""
+    """Join the error messages. Failed hosts are only named; `_format_host_errors` gives the details."""
     hosts = ", ".join(error.node for error in failures if isinstance(error, HostFailed))
     parts = [error.message for error in failures if not isinstance(error, HostFailed)]
     return "; ".join([*parts, f"cannot use {hosts}"] if hosts else parts)
@@ -123,13 +123,13 @@ def _format_host_errors(failures: Sequence[StartFailed]) -> tuple[str, ...]:
 
 
 def read_log_tail(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
-    """Return the last lines that a node has written to stderr since its last start, or else those of its log file."""
+    """Return the tail of a node's stderr since its last start, falling back to its log file."""
     lines = _tail(directory.stderr(node_name), count) or _tail(directory.log(node_name), count)
     return tuple(lines)
 
 
 def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
-    """Return the error for a node whose process has ended with this code (negative: the signal; None: not known)."""
+    """Diagnose a node that exited during startup. `exit_code` is negative for a signal, or None if unknown."""
     status = ""
     if exit_code is not None:
         status = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
@@ -137,8 +137,7 @@ def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int
     error = last_error.read(directory.error_file(node_name))
     message = f"{node_name} exited during its start{status}" + (f": {error.message}" if error else "")
     if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
-        # The disk is full, so raftd could not write to its log file why it has ended. The lines in this file are from
-        # an earlier start.
+        # On a full disk raftd could not log why it exited, so the log lines are from an earlier run.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
         return StartFailed(node_name, message, (), _disk_full_hint(node_name))
     if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node_name), 1):
@@ -149,7 +148,7 @@ def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int
         return StartFailed(node_name, message, log_lines, hint)
     if error is None:
         return StartFailed(node_name, message, log_lines)
-    # Leave out raftd's suggestion: the error contains a better one, which names the node.
+    # Omit raftd's generic hint in favour of ours, which names the node.
     lines = [line for line in log_lines if line != f"try: {error.try_}"]
     if error.remedy is not Remedy.NONE:
         return StartFailed(node_name, message, lines, *_resolve_remedy(directory, node_name, error.remedy))
@@ -159,7 +158,7 @@ def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int
 
 
 def timeout_error(directory: ClusterDirectory, node_name: str, reason: str) -> StartFailed:
-    """Return the error for a node that runs, but was not ready in time. `reason` says why: ``does not answer``."""
+    """Return the error for a node that did not become ready in time. `reason` is as in `explain_unready`."""
     hints = {UNREACHABLE: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
     hint = hints.get(reason, "raftctl cluster wait")
     message = f"{node_name} is not ready in time: it {reason}"
@@ -173,7 +172,7 @@ def spawn_error(node_name: str, error: OSError) -> StartFailed:
 
 
 def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
-    """Return the error for a member whose data directory is gone."""
+    """Return the error for a member whose data directory is missing."""
     lost = {name for name in record.names if not directory.has_store(name)}
     message = (
         f"{node_name} cannot be started: its data directory {directory.data(node_name)} is missing or empty"
@@ -182,26 +181,25 @@ def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_na
 
 
 def _lost_member_hint(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
-    """Return what to do about a member that can never start again, if these other members are lost, too."""
+    """Suggest replacing a permanently failed member, or recovery if it and the `lost` members break quorum."""
     if record.has_quorum_without({node_name, *lost}):
         return f"raftctl node replace {node_name}"
     return lost_majority_hint(record.name)
 
 
 def _disk_full_hint(node_name: str) -> str:
-    """Return what to do if the disk is full."""
     return f"free some disk space, then raftctl node start {node_name}"
 
 
 def _resolve_remedy(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
-    """Return the commands for the remedy that a node has asked for, and the remedy that they really are."""
+    """Return a hint for the remedy that a node reported, and the remedy that actually applies."""
     if remedy is Remedy.RECOVER:
         return directory.recovery_hint(node_name), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
         return f"raftctl node remove {node_name}", remedy
     absent = directory.unavailable_nodes()
     lost = {name for name, reason in absent.items() if reason == NO_FILES}
-    if remedy is Remedy.MOVE and not lost:  # --moved needs the answers of all members
+    if remedy is Remedy.MOVE and not lost:  # --moved needs a response from every member
         return (
             "raftctl cluster start --moved, if the original files are gone for good; otherwise "
             f"raftctl node replace {node_name}"
@@ -210,7 +208,7 @@ def _resolve_remedy(directory: ClusterDirectory, node_name: str, remedy: Remedy)
     if record.node(node_name).worker:  # `node replace` works only for members
         return f"raftctl node remove {node_name}, then raftctl node add --worker", Remedy.REMOVE
     if remedy is Remedy.MOVE:
-        lost |= absent.keys()  # the other nodes that are down may be copies, too
+        lost |= absent.keys()  # other stopped nodes may be copies too
     return _lost_member_hint(record, node_name, lost), Remedy.REPLACE
 
 

@@ -1,7 +1,7 @@
-"""`Startup`: starts those nodes of a local cluster that are down, and waits for them.
+"""The startup loop, which launches stopped nodes and waits for them.
 
-Each round of the wait looks at the processes first, and starts what is missing. So it does not matter how far an
-earlier command has come, or whether a node was about to end when this one began.
+Every iteration inspects the processes and launches any that are missing, so it copes with an interrupted earlier
+command and with nodes that are still exiting.
 """
 
 import time
@@ -28,18 +28,18 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 
 PARTITION_GRACE_S = 2.0
-"""After this time, stop waiting for nodes that fault injection has cut off: they may never become ready."""
+"""How long to wait for nodes behind an injected partition, which may never become ready."""
 
 
 @dataclass(slots=True)
 class StartResult:
-    """The result of a start.
+    """The result of starting nodes.
 
     Attributes:
-        started: the nodes that were down or paused, and run now.
-        failures: why nodes did not start.
-        leader: None if there is none, or if the command has not waited for one.
-        partitioned: the nodes that are not ready because of fault injection, and what they lack.
+        started: the nodes that were started or resumed.
+        failures: the errors of nodes that failed to start.
+        leader: the leader's name, or None if there is none or it was not awaited.
+        partitioned: the nodes that an injected partition keeps from being ready, with the reason for each.
         created: whether the cluster is new.
     """
 
@@ -51,7 +51,7 @@ class StartResult:
 
 
 class Stage(Enum):
-    """How long a start waits for each node that has not failed."""
+    """The startup stage to wait for on every node that has not failed."""
 
     LAUNCHED = "it has a process"
     SERVING = "it answers; too few nodes may run for a leader"
@@ -59,12 +59,13 @@ class Stage(Enum):
 
 
 class Startup:
-    """One start of some nodes. If a node fails, the others continue: they may have the last copies of the data.
+    """A single attempt to start a set of nodes.
 
-    If the cluster is being created, the first failure is raised instead.
+    If one fails, the others keep running, since they may hold the last replicas of the data. During cluster creation,
+    the first failure is raised instead.
 
     Args:
-        moved: whether the nodes accept data directories that were copied.
+        moved: whether nodes accept copied data directories.
     """
 
     def __init__(
@@ -83,18 +84,19 @@ class Startup:
         self._started: set[str] = set()
         self._failures: dict[str, StartFailed] = {}
         self._result = StartResult()
-        self._target_index = 0  # the last log entry that the nodes must have applied; 0: not known yet
+        self._target_index = 0  # the log index that nodes must apply; 0 until known
 
     async def run(
         self, names: Sequence[str], stage: Stage, resumed: Sequence[str], host_failures: Sequence[StartFailed]
     ) -> StartResult:
-        """Start these nodes, and wait for them. `resumed` are nodes that count as started, too.
+        """Start the nodes and wait until they reach `stage`.
 
         Args:
-            unusable: the nodes whose machines cannot start them.
+            resumed: nodes that the caller resumed, to be reported as started.
+            host_failures: errors for nodes that their hosts cannot start.
 
         Raises:
-            NotReady: nodes were late. With `Stage.READY`, they only count as failed if the others are a quorum.
+            NotReady: nodes timed out. With `Stage.READY`, they are only reported as failures if the rest form a quorum.
         """
         directory, record, failures = self._directory, self._record, self._failures
         members = [node for node in map(record.node, names) if not node.worker]
@@ -119,7 +121,7 @@ class Startup:
             nonlocal reasons
             waiting = await self._launch(nodes)
             active = [node for node in nodes if node.name not in self._failures]
-            self._result = StartResult()  # forget the leader and the cuts of the last round
+            self._result = StartResult()  # discard the previous iteration's leader and partitions
             if waiting or stage is Stage.LAUNCHED:
                 reasons = dict.fromkeys(waiting, NOT_STARTED)
             elif stage is Stage.SERVING or not record.has_quorum_without(self._failures):
@@ -143,16 +145,16 @@ class Startup:
     async def _find_unready(
         self, client: AsyncClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
     ) -> dict[str, str]:
-        """Return the nodes that are not ready, and what they lack. With `skip_partitioned`, leave out those that are cut off."""
+        """Return the reason for each node that is not ready, optionally skipping partitioned nodes."""
         infos = await probe_nodes(client, nodes)
         if (leader := find_leader(infos.values())) is not None:
             self._result.leader = leader.name
-            # While clients submit tasks, followers never have all entries. So wait only for those of the first look.
+            # Followers always lag under load, so wait only for the first commit index observed.
             self._target_index = min(self._target_index or leader.commit_index, leader.commit_index)
         reasons = {}
         for node in nodes:
             info = infos.get(node.name)
-            # If `node add` was interrupted before the cluster had added this node, it never becomes ready.
+            # A node whose `node add` was interrupted before the membership change never becomes ready.
             never_added = not node.joined and info is not None and info.membership == "joining"
             if not never_added and (reason := explain_unready(info, leader, self._target_index)):
                 reasons[node.name] = reason
@@ -164,7 +166,7 @@ class Startup:
         return reasons
 
     async def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:
-        """Start the nodes that are down and have not failed, and note failures. Return those that must still wait."""
+        """Launch stopped nodes that have not failed, record new failures, and return the deferred nodes."""
         waiting = []
         active = [node for node in nodes if node.name not in self._failures]
         for name, result in (await self._backend.launch(self._record, active, moved=self._moved)).items():
@@ -177,11 +179,11 @@ class Startup:
         return waiting
 
     def _record_failures(self, failures: Sequence[StartFailed]) -> None:
-        """Note that these nodes have failed. Raise StartFailed if a new cluster cannot begin without them."""
+        """Record node failures, raising StartFailed if they prevent a new cluster from bootstrapping."""
         self._failures |= {failure.node: failure for failure in failures}
         if failures and not self._record.complete:
             raise failures[0]
         members = [node.name for node in self._record.members]
         is_new = self._record.uses_ssh and not any(map(self._directory.has_store, members))
-        if is_new and self._failures.keys() & members:  # the first start waits for all members
+        if is_new and self._failures.keys() & members:  # bootstrap requires every member
             raise NodesFailed(list(self._failures.values()))

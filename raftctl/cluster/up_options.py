@@ -1,4 +1,4 @@
-"""What ``cluster up`` is asked for: the options of a new cluster, or changes of an existing one."""
+"""Defaults and validation for the options of ``cluster up`` and ``cluster restart``."""
 
 import hashlib
 from collections.abc import Iterable
@@ -22,26 +22,26 @@ MAX_SIZE = 99
 MAX_WORKERS = 500
 
 ALLOW_NONE = "none"
-"""``--allow none`` forbids all kinds of tasks that need a permission, even if they were allowed before."""
+"""``--allow none`` disables every task kind that needs permission, including those previously allowed."""
 
 LOG_FORMATS = ("text", "json")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpOptions:
-    """The options of ``cluster up``.
+    """Cluster options as specified by the user.
 
-    None means: keep the option of an existing cluster, or use the default for a new one.
+    None keeps an existing cluster's value, or selects the default for a new cluster.
 
     Attributes:
-        allow: the kinds of tasks to allow; ALLOW_NONE forbids those that were allowed before.
-        config: a settings file for all nodes. Its ``slots`` and ``allow`` are the defaults of these options.
-        slow: whether elections take seconds. False keeps the option of an existing cluster.
-        metrics: whether the nodes have metrics for Prometheus.
-        log_format: one of LOG_FORMATS.
-        backup: the backup from which a new cluster begins.
-        hosts: the nodes, if they are started over ssh (`raftctl.cluster.hosts.parse_hosts`).
-        raftd: the program on these hosts.
+        allow: the task kinds to allow; see `apply_to`.
+        config: a config file for all nodes, which also supplies defaults for `slots` and `allow`.
+        slow: stretch elections to several seconds. False keeps an existing cluster's value.
+        metrics: whether nodes serve Prometheus metrics.
+        log_format: one of `LOG_FORMATS`.
+        backup: the backup to restore into a new cluster.
+        hosts: the nodes to start over ssh, from `raftctl.cluster.hosts.parse_hosts`.
+        raftd: the raftd executable on those hosts.
     """
 
     size: int | None = None
@@ -64,7 +64,7 @@ class UpOptions:
             )
 
     def resolve(self) -> ClusterOptions:
-        """Return the options of a new cluster. Raises OSError or UsageError if the settings file cannot be read."""
+        """Fill in the defaults for a new cluster. Raises OSError or UsageError if the config file is unreadable."""
         text = b"" if self.config is None else read_small(self.config)
         try:
             settings = decode(text, _Settings, toml=True, strict=False)
@@ -80,13 +80,12 @@ class UpOptions:
         return self.apply_to(ClusterOptions(slots, allow, config=digest, slow=self.slow))
 
     def apply_to(self, options: ClusterOptions) -> ClusterOptions:
-        """Return these options with the changes that ``cluster restart`` can make.
+        """Return `options` with the overrides that ``cluster restart`` supports.
 
-        The kinds in `allow` are added to the kinds that are allowed already. If ALLOW_NONE is in `allow`, they replace
-        them.
+        `allow` extends the allowed kinds, or replaces them if it contains `ALLOW_NONE`.
 
         Raises:
-            UsageError: an option is only for clusters on this machine, or only for those on hosts.
+            UsageError: a local-only option was given for an ssh cluster, or vice versa.
         """
         if options.raftd:
             self._reject_local_options()
@@ -118,7 +117,7 @@ class UpOptions:
                 raise UsageError(f"{option} is only for clusters on this machine", hint)
 
     def check_matches(self, record: ClusterRecord) -> None:
-        """Raise CliError (exit code 6) if an existing cluster differs from this request, or LegacyCluster."""
+        """Raise CliError (exit code 6) if an existing cluster conflicts with these options, or OldCluster."""
         current, members, workers = record.options, len(record.members), len(record.workers)
         problem, hint = "", "raftctl node add, or raftctl node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
@@ -144,7 +143,7 @@ class UpOptions:
 
 
 class _Settings(msgspec.Struct):
-    """The keys of a settings file that are also options of a cluster. The nodes check the others."""
+    """The config file keys that double as cluster options. Nodes validate the rest."""
 
     slots: int | None = None
     allow: str | tuple[str, ...] = DEFAULT_ALLOW
@@ -155,13 +154,13 @@ def _placements(nodes: Iterable[NodeRecord]) -> set[tuple[str, int, bool]]:
 
 
 def _normalize_kinds(value: str | Iterable[str]) -> tuple[str, ...]:
-    """Return the kinds of tasks, sorted. A settings file may contain them as text, such as ``shell, python``."""
+    """Sort and deduplicate task kinds. A config file may give them as a string such as ``shell, python``."""
     kinds = value.replace(",", " ").split() if isinstance(value, str) else value
     return tuple(sorted({*kinds} - {ALLOW_NONE}))
 
 
 def check_kinds(kinds: Iterable[str]) -> None:
-    """Raise UsageError for a kind that cannot be allowed, because it is not installed."""
+    """Raise UsageError if a task kind is not installed."""
     builtin = (*DEFAULT_ALLOW, ALLOW_NONE)
     unknown = [kind for kind in kinds if kind not in builtin]
     if not unknown:

@@ -1,1 +1,1 @@
-"""``raftctl cluster``: local clusters, and the join files of clusters on several machines."""
+"""``raftctl cluster``: local cluster management, and join files for multi-machine clusters."""

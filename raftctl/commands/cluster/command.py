@@ -35,7 +35,7 @@ app = CommandGroup("Create and manage local clusters, and prepare clusters on se
 
 WORKER_TIMEOUT_S = 2.0
 MIN_RESTORE_BYTES_PER_S = 5e6
-"""The lowest speed at which all members together read a backup and write it to their disks."""
+"""The worst-case restore throughput for the whole cluster, used to scale the startup timeout."""
 FIRST_COMMANDS = ("raftctl submit sleep 2 --array 0-99", "raftctl status --watch", "raftctl dashboard --open")
 RESTORED_COMMANDS = ("raftctl task list --state pending,scheduled", "raftctl node uncordon --all")
 
@@ -178,7 +178,7 @@ async def up(
 
 
 def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
-    """Return the nodes that ``--hosts`` and ``--worker-hosts`` name."""
+    """Parse ``--hosts`` and ``--worker-hosts`` into node records."""
     if members is None:
         if workers is not None:
             raise UsageError("--worker-hosts needs --hosts", "--hosts m1,m2,m3 --worker-hosts w1,w2")
@@ -217,7 +217,7 @@ async def down(
     if all_ and cluster_name is not None:
         raise UsageError("--all cannot be combined with a name", "raftctl cluster down --all")
     names = cluster_names() if all_ else (options.cluster_name(),)
-    for name in names:  # with --all, do not fail after some are deleted
+    for name in names:  # validate every cluster before deleting any
         local_directory(options.for_cluster(name))
     deleted = []
     for name in names:
@@ -323,7 +323,7 @@ async def use(
       raftctl cluster use anna.join
     """
     if is_path(cluster_name):
-        options.cluster = None  # otherwise, suggestions would contain `-c FILE`
+        options.cluster = None  # keep `-c FILE` out of hints
         target = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
         if join_file.read(Path(target)).role == join_file.WORKER:
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
@@ -348,7 +348,7 @@ app.command()(conditions.wait)
 
 
 async def _report_start(options: GlobalOptions, launcher: Launcher, start: Awaitable[StartResult]) -> None:
-    """Wait for a start, and print what was started. Raises Degraded if nodes did not start."""
+    """Await a start operation and print its result. Raises Degraded if any node failed."""
     started_s = time.monotonic()
     result = await start
     elapsed_s, directory = time.monotonic() - started_s, launcher.directory

@@ -91,4 +91,4 @@ CONDITIONS: dict[str, Callable[[ClusterView], str]] = {
     "healthy": _check_healthy,
     "idle": _check_idle,
 }
-"""The states to wait for. Each function returns what is still missing, or an empty text."""
+"""The ``--for`` conditions. Each check returns why its condition is unmet, or "" if it holds."""

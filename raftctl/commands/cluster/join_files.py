@@ -1,4 +1,4 @@
-"""The commands of ``raftctl cluster`` that write join files, and manage invitations and keys."""
+"""``raftctl cluster`` subcommands for join files and invitations."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -83,11 +83,11 @@ async def prepare(
 def verify_backup(
     options: GlobalOptions, path: Path | None, *, remote: bool, accept_loss: bool
 ) -> Backup | None:
-    """Check the backup that ``--from`` names, if any. Raises StorageError if it is damaged.
+    """Verify the ``--from`` backup, if any. Raises StorageError if it is corrupt.
 
     Args:
-        elsewhere: whether the new cluster runs on other machines.
-        accept_loss: whether corrupt task records are only a warning.
+        remote: whether the new cluster will run on other machines.
+        accept_loss: warn about corrupt task records instead of failing.
     """
     if path is None:
         if accept_loss:
@@ -165,7 +165,7 @@ async def invite(
 
 
 def find_join_file(options: GlobalOptions) -> Path:
-    """Return the join file with which a command line reaches its cluster. Raises UsageError in a task."""
+    """Return the join file that this command connects with. Raises UsageError inside a task, which has none."""
     endpoints = find_endpoints(options.cluster, options.address)
     if endpoints.join_file:
         return Path(endpoints.join_file)
@@ -176,7 +176,7 @@ def find_join_file(options: GlobalOptions) -> Path:
 
 
 def format_members(membership: Membership) -> tuple[str, ...]:
-    """Return the value of `JoinFile.members`."""
+    """Format the membership for `JoinFile.members`."""
     return tuple(f"{member.name}={member.store_id}@{member.address}" for member in membership.members)
 
 
@@ -209,7 +209,7 @@ async def uninvite(
         notify(options, "note: their tasks start elsewhere when their leases have ended" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)
-    with suppress(Unauthenticated):  # the caller may have withdrawn its own invitation
+    with suppress(Unauthenticated):  # the caller may have revoked its own invitation
         cancelled = [
             task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
         ]
@@ -223,13 +223,13 @@ async def uninvite(
 
 
 async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
-    """List the schedules that attempts on these nodes have submitted. A hostile node may have done that itself.
+    """Report schedules submitted by attempts on these nodes, which a compromised node could have planted.
 
-    Call this after the nodes are locked out, so that they cannot add any more.
+    Call this after locking the nodes out, so that they cannot submit more.
     """
     try:
         tasks = [task async for task in client.tasks(states=[TaskState.SCHEDULED])]
-    except RaftdError as error:  # the nodes are gone all the same, so the command has not failed
+    except RaftdError as error:  # the lockout itself succeeded, so only warn
         notify(
             options,
             f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
@@ -284,6 +284,6 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
 
 
 def _parse_allow(kinds: Sequence[str] | None) -> Sequence[str] | None:
-    """Return the kinds of tasks that ``--allow`` names; None if the option was not given."""
+    """Validate ``--allow`` and return its task kinds, or None if it was omitted."""
     check_kinds(kinds or ())
     return [kind for kind in kinds if kind != ALLOW_NONE] if kinds else None

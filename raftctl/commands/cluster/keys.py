@@ -1,4 +1,4 @@
-"""``raftctl cluster renew-key`` and ``update-file``: replace the secrets of the members, and update join files."""
+"""``raftctl cluster renew-key`` and ``update-file``: key rotation and join file updates."""
 
 from pathlib import Path
 from typing import Annotated
@@ -22,7 +22,7 @@ from raftd.security import join_file
 TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
 STEP_TIMEOUT_S = 8.0
-"""The timeout of one request. The leader waits up to 5 s for a node that hangs, and only then names it."""
+"""The per-request timeout. It must exceed the 5 s that the leader waits before reporting an unresponsive node."""
 
 
 async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
@@ -41,7 +41,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     async def poll() -> str:
         nonlocal certificates
         step = await client.admin.renew_key(certificates, timeout_s=STEP_TIMEOUT_S)
-        if client.cluster:  # copy the members' files from their hosts
+        if client.cluster:  # fetch the members' join files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).refresh()
         certificates = _save_certificates(options, client, step.certificates)
         if step.ended:
@@ -57,9 +57,9 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
 
     with progress(options) as show:
         await Poller(options.timeout_s(TIMEOUT_S), show).until(poll, interval_s=POLL_INTERVAL_S)
-    # The removed machine may have added a member or an invitation before the end, so show all of them.
+    # List everyone with access: the removed node could have added a member or invitation before rotation finished.
     members = {entry.name: entry.address for entry in (await client.admin.members()).members}
-    invitations = await client.admin.invitations()  # several can have the same name
+    invitations = await client.admin.invitations()  # names are not unique
     roles = {entry.name: entry.role for entry in invitations}
     lines = (
         "replaced the signing key and the cluster's token; check that you know all who still have access",
@@ -74,7 +74,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
 
 
 def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
-    """Write the certificates to the join files that no member writes. Return those in the file of this command."""
+    """Save certificates to the join files that no member maintains, and return those in this command's file."""
     if client.cluster:
         directory = ClusterDirectory(client.cluster)
         with interrupts.interruptible(), lock_cluster(directory.name, options.timeout_s()):

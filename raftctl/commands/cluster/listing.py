@@ -1,4 +1,4 @@
-"""``raftctl cluster list`` and ``cluster info``: what the files and processes of local clusters show."""
+"""``raftctl cluster list`` and ``cluster info``: inspect the files and processes of local clusters."""
 
 import asyncio
 from typing import Any
@@ -136,7 +136,7 @@ def _format_value(value: Any) -> str:
 
 
 def node_rows(directory: ClusterDirectory, record: ClusterRecord) -> list[dict[str, Any]]:
-    """Return the nodes with their processes and files, as ``-o json`` prints them."""
+    """Return a JSON row for each node, with its process state and file paths."""
     statuses = {node: directory.status(node.name) for node in record.nodes}
     return [
         {

@@ -1,4 +1,4 @@
-"""What the commands for local clusters have in common: they find the cluster's files, and get a `Launcher`."""
+"""Shared arguments and helpers for commands that manage a local cluster."""
 
 import asyncio
 from collections.abc import Iterator
@@ -30,11 +30,11 @@ Moved = Annotated[
 
 
 def local_directory(options: GlobalOptions) -> ClusterDirectory:
-    """Return the directory of the local cluster that a command is going to change.
+    """Return the directory of the local cluster that a command will modify.
 
     Raises:
-        UsageError: the command line means addresses instead.
-        CliError: the cluster runs on another machine or in another container.
+        UsageError: the command targets addresses rather than a local cluster.
+        CliError: the cluster is running on another machine or in another container.
     """
     directory = ClusterDirectory(options.cluster_name())
     directory.require_local(directory.processes())
@@ -45,13 +45,13 @@ def local_directory(options: GlobalOptions) -> ClusterDirectory:
 def open_launcher(
     options: GlobalOptions, timeout_s: float = TIMEOUT_S, *, moved: bool = False, resume_hint: str = ""
 ) -> Iterator[Launcher]:
-    """Yield the launcher of the local cluster, and show its progress. Raises the errors of `local_directory`.
+    """Yield a `Launcher` that reports progress to the terminal. Raises like `local_directory`.
 
-    If nodes fail to start, print their last log lines. After Ctrl-C, print the command that continues.
+    Prints the log tails of nodes that fail to start and, on Ctrl-C, how to resume.
 
     Args:
-        timeout_s: the default of ``--timeout``.
-        again: the command that continues, if it is not the one that was typed.
+        timeout_s: the default for ``--timeout``.
+        resume_hint: the command that resumes the operation. Defaults to the current command line.
     """
     directory = local_directory(options)
     try:

@@ -1,4 +1,4 @@
-"""``raftctl cluster recover``: write a backup with what is left of a local cluster that has lost a majority."""
+"""``raftctl cluster recover``: salvage a backup from a local cluster after permanent quorum loss."""
 
 import json
 import shlex
@@ -81,7 +81,7 @@ async def recover(
 def _find_surviving_stores(
     directory: ClusterDirectory, record: ClusterRecord, lost: Collection[str]
 ) -> list[str]:
-    """Return the data directories that are left. No node may run, because it could change them."""
+    """Return the surviving data directories. All nodes must be stopped, so that none is modified."""
     record.require_nodes(lost)
     running = [name for name in record.names if directory.state(name) is not ProcessState.GONE]
     if running:
@@ -107,9 +107,9 @@ def _find_surviving_stores(
 
 
 def _parse_error(code: int, stdout: str, stderr: str) -> CliError:
-    """Return the error that raftd has printed as JSON."""
+    """Convert raftd's JSON error output to a CliError."""
     try:
         error = decode(stdout.encode(), LastError)
-    except ValueError:  # it was killed, or has a bug
+    except ValueError:  # raftd was killed or crashed
         return CliError(f"raftd has failed with exit code {code}: {stderr}")
     return CliError(error.message, error.try_)

@@ -1,4 +1,4 @@
-"""``raftctl chaos``: cut the connections between nodes, and heal them. Clients still reach every node."""
+"""``raftctl chaos``: inject and heal network partitions between nodes. Client connections are unaffected."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -105,7 +105,7 @@ async def heal(
     try:
         previous = _read_active_cuts(directory)
     except CorruptState:
-        previous = []  # `heal` without nodes replaces the damaged file
+        previous = []  # a bare `heal` repairs the corrupt file
     check_leader_alias(
         nodes or [], partitions.find_isolated(previous, record.names), "cut off", "heal", names
     )
@@ -121,7 +121,7 @@ async def _add_cuts(
     *,
     clear: bool = False,
 ) -> None:
-    """Add cuts, and print the result. With `clear`, remove all earlier cuts."""
+    """Add cuts and print the result. With `clear`, they replace the existing ones."""
     record = directory.require()
     if record.uses_ssh:
         raise CliError(
@@ -149,9 +149,9 @@ def _read_active_cuts(directory: ClusterDirectory) -> list[Cut]:
 async def _report_cuts(
     options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, previous: Collection[Cut] = ()
 ) -> None:
-    """Print which connections are cut now, and "healed" if one of the cuts in `previous` is gone."""
+    """Print the active cuts, prefixed with "healed" if any of the `previous` ones was removed."""
     record, cuts = directory.require(), _read_active_cuts(directory)
-    # A node reads the file of cuts for its answer. So a new cut appears in its timeline now, not with its next message.
+    # A probe makes the node reload the cuts file, so its timeline shows the change now rather than on its next message.
     running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     responses = await asyncio.gather(

@@ -1,4 +1,4 @@
-"""``raftctl node``: the group of all commands for nodes, and ``node list`` and ``node info``."""
+"""The ``raftctl node`` command group, including ``node list`` and ``node info``."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
 async def _fetch_nodes(
     options: GlobalOptions, client: AsyncClient
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
-    """Return the state of the cluster (None if no node of a local cluster answers), and a row for each node."""
+    """Return the cluster view (None if a local cluster is unreachable) and the node rows by name."""
     directory = ClusterDirectory(options.cluster_name()) if options.address is None else None
     try:
         view = await client.cluster_view(

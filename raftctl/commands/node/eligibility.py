@@ -1,4 +1,4 @@
-"""``raftctl node cordon``, ``uncordon``, ``drain``, ``label`` and ``declare-dead``: which tasks a node gets."""
+"""Scheduling eligibility: ``raftctl node cordon``, ``uncordon``, ``drain``, ``label`` and ``declare-dead``."""
 
 import math
 from collections.abc import AsyncIterator, Sequence
@@ -22,7 +22,7 @@ from raftctl.errors import CliError, UsageError
 from raftd.scheduler.state.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
-"""The pause between two looks at a draining node. It may take hours, and the leader answers each look."""
+"""Longer than the default poll interval, because a drain can take hours and every poll hits the leader."""
 
 app = CommandGroup()
 
@@ -61,7 +61,7 @@ async def uncordon(
     """
     if all_ == bool(nodes):
         raise UsageError("name the nodes, or use --all", "raftctl node uncordon --all")
-    if all_:  # first the setting: otherwise, a node that joins in between would stay cordoned
+    if all_:  # clear the setting first, or a node joining in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
     rows = (await client.status(recent_count=0)).nodes
     cordoned = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
@@ -168,9 +168,9 @@ async def label(
             )
     name = await resolve_node(client, node)
     updated = await client.admin.set_labels(name, set_=set_, remove=remove)
-    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # every node has them
+    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # present on every node
     text = " ".join(f"{key}={updated[key]}" for key in sorted(updated.keys() - hidden)) or "no labels"
-    if GPUS_LABEL in set_:  # gpus=2 looks like a number, but is a name
+    if GPUS_LABEL in set_:  # gpus=2 looks like a count but is a GPU id
         text += f"; it offers {pluralize(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"
     output.emit(options, {"node": name, "labels": updated}, [name], lambda: f"{name}: {sanitize(text)}")
 
@@ -179,8 +179,8 @@ async def label(
 async def drain_for_restart(
     options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, name: str
 ) -> AsyncIterator[None]:
-    """Wait until no task runs on a node. It gets new tasks again at the end, unless an operator had cordoned it."""
-    # If this command is killed, the file tells the next one that no operator has drained the node.
+    """Drain a node on entry and uncordon it on exit, unless an operator had already cordoned it."""
+    # If this command is killed, the marker tells the next run that the drain was ours rather than an operator's.
     marker = directory.node(name) / "drained-for-restart"
     rows = (await client.status(recent_count=0)).nodes
     ready_states = ("ready", "draining") if marker.exists() else ("ready",)
@@ -200,14 +200,14 @@ async def drain_for_restart(
 async def _wait_until_drained(
     options: GlobalOptions, client: AsyncClient, names: Sequence[str], timeout_s: float
 ) -> None:
-    """Wait until no task runs on these nodes or is reserved there. Print how many are left when that changes."""
+    """Wait until the nodes have no running or prefetched tasks, printing the counts as they change."""
     last_text = ""
 
     async def poll() -> str:
         nonlocal last_text
         try:
             status = await client.status(recent_count=0)
-        except errors.Unavailable as error:  # `Poller` would try again, and without --timeout forever
+        except errors.Unavailable as error:  # `Poller` would retry, indefinitely without --timeout
             raise CliError(error.message, error.try_, error.exit_code) from error
         remaining = {row.name: row.reserved for row in status.nodes if row.name in names}
         for name in remaining:  # count tasks, not slots: one task may occupy several
@@ -222,7 +222,7 @@ async def _wait_until_drained(
 
 
 def _report_eligibility(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:
-    """Print the new eligibility of nodes. `running` says how many tasks still run on each of them."""
+    """Print each node's new eligibility. `running` maps node names to running task counts."""
 
     def describe(name: str, count: int) -> str:
         if eligibility == "ready":

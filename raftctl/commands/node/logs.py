@@ -1,4 +1,4 @@
-"""``raftctl node logs``: print the log file of a node of a local cluster."""
+"""``raftctl node logs``: print or follow a node's log file."""
 
 import asyncio
 import os
@@ -57,7 +57,7 @@ async def logs(
 
 
 def print_log(path: Path, lines: int) -> int:
-    """Print the last `lines` of a log file; 0 prints all lines. Return the size of the file in bytes."""
+    """Print the last `lines` lines of a log (0 for all), and return its size in bytes."""
     try:
         text = path.read_bytes()
     except FileNotFoundError:
@@ -68,7 +68,7 @@ def print_log(path: Path, lines: int) -> int:
 
 
 async def follow_log(path: Path, position: int) -> None:
-    """Print what is appended to a log file after `position`, until cancelled. After a rotation, print the new file."""
+    """Follow a log from byte `position` until cancelled, reopening it after rotation."""
     while True:
         try:
             with path.open("rb") as file:
@@ -83,7 +83,7 @@ async def follow_log(path: Path, position: int) -> None:
 
 
 def _is_same_file(path: Path, file: BinaryIO) -> bool:
-    """Return whether an open file still has this path. A rotation renames it."""
+    """Return whether `path` still refers to the open file, which log rotation renames."""
     try:
         return path.stat().st_ino == os.fstat(file.fileno()).st_ino
     except FileNotFoundError:

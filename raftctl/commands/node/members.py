@@ -1,8 +1,7 @@
-"""``raftctl node add``, ``replace``, ``promote`` and ``remove``: change which nodes a cluster has.
+"""Membership commands: ``raftctl node add``, ``replace``, ``promote`` and ``remove``.
 
-`raftctl.cluster.membership` sends the requests. On a local cluster, the launcher also starts a new node before, and
-deletes a removed node afterwards. On other machines a person does that. Each command can be repeated after an
-interruption: it does what is left.
+`raftctl.cluster.membership` makes the RPCs. For a local cluster, the launcher also starts new nodes beforehand and
+deletes removed ones afterwards; elsewhere, the operator does. Rerunning an interrupted command resumes it.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ from raftd.security import join_file
 
 TIMEOUT_S = 60.0
 MANUAL_TIMEOUT_S = 600.0
-"""How long to wait for a node that a person starts."""
+"""The default timeout when an operator has to start the node manually."""
 
 KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the files of the removed node.")]
 Force = Annotated[
@@ -238,10 +237,10 @@ async def remove(
 
 
 async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller, name: str) -> None:
-    """Lock out a worker, and say how to withdraw its invitation."""
+    """Lock out a worker and print how to revoke its invitation."""
     invitations = await client.admin.invitations(timeout_s=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
-    with suppress(errors.NodeNotFound):  # a local worker that has never registered
+    with suppress(errors.NodeNotFound):  # a local worker that never registered
         await client.admin.forget_node(name, force=True, timeout_s=poller.remaining_s)
     output.notify(
         options,
@@ -254,8 +253,8 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
 
 
 def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, subcommand: str) -> None:
-    """Raise UsageError if the name or the address of a new node is missing or wrong. `subcommand` are the command."""
-    if name == "":  # usually from a shell variable that is not set
+    """Raise UsageError if a new node's name or address is missing or invalid. `subcommand` is used in hints."""
+    if name == "":  # typically an unset shell variable
         raise UsageError("the name of the new node is empty", format_command([*subcommand.split(), "NAME"]))
     if options.address is None and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
@@ -281,7 +280,7 @@ async def _add_member(
     force: bool,
     keep_data: bool,
 ) -> None:
-    """Add a voter or a learner. Without a `name`, the launcher chooses one."""
+    """Add a voter or learner. If `name` is empty, the launcher generates one."""
     started_s, local_nodes, members = (
         time.monotonic(),
         _read_local_nodes(options),
@@ -362,7 +361,7 @@ def _print_start_steps(options: GlobalOptions, name: str, file: Path, *, reuses_
 
 
 def _find_old_address(members: Membership, name: str) -> str | None:
-    """Return the address of a member that gets a new store. If an interrupted command has removed it, read its file."""
+    """Return the address of a member being replaced in place, from its join file if it was already removed."""
     if (member := members.member(name)) is not None:
         return member.address
     path = Path(f"{name}.join")
@@ -379,10 +378,10 @@ async def _release_name(
     force: bool,
     keep_data: bool,
 ) -> Membership:
-    """Remove the member `name`, so that a new store can have its name. Return the members afterwards.
+    """Remove a member so that a new store can reuse its name, and return the new membership.
 
-    A node with an empty disk has forgotten its votes and its log, so it must never get the old store id. It joins as a
-    learner with a new one. Both cannot be members at once, because blobs and output are found by the node's name.
+    A wiped node has lost its votes and log, so it must never reuse its store id; it rejoins as a learner with a new
+    one. The two stores cannot both be members, because blobs and task output are located by node name.
     """
     members, local_nodes = await client.admin.members(), _read_local_nodes(options)
     old, local = members.member(name), local_nodes.get(name)
@@ -395,15 +394,15 @@ async def _release_name(
     info = old and await membership.probe_node(client, old.address, membership.SLOW_PROBE_TIMEOUT_S)
     is_up = old is not None and info is not None and info.store_id == old.store_id
     if (local and not local.joined) or (old and old.promote and is_up):
-        return members  # an interrupted command has done this already
+        return members  # already done by an interrupted command
     if is_up:
         hint = f"if its data is damaged, stop it first; to move it: raftctl node replace {name} NEW"
         raise CliError(f"{name} is up, and has its data", hint, ExitCode.REJECTED)
-    if not local_nodes:  # do this first: it fails if the join file of this command cannot add members
+    if not local_nodes:  # fail early if this command's join file cannot add members
         _write_join_file(options, name, address, members, reuses_name=True)
     with _begin_change(options, subcommand, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = find_endpoints(options.cluster, options.address).wake
-        if force:  # a cluster without a quorum could not add the new node
+        if force:  # the new node could not be added without a quorum
             reachable, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, reachable, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
@@ -426,9 +425,9 @@ async def _release_name(
 async def _resolve_replaced(
     client: AsyncClient, members: Membership, local_nodes: Mapping[str, NodeRecord], selector: str, new: str
 ) -> str:
-    """Return the member that the node `new` is going to replace; empty if an earlier command has done all of that."""
+    """Return the member that `new` will replace, or "" if an earlier command completed the replacement."""
     for node in local_nodes.values():
-        # Continue an interrupted command. Its old node may be removed by now, and then another node leads.
+        # Resume an interrupted command. If its old node is already removed, `leader` would resolve to another node.
         if node.replaces and selector in (node.replaces, membership.LEADER) and new in (node.name, ""):
             return node.replaces
     if members.member(new) and not members.member(selector):
@@ -439,7 +438,7 @@ async def _resolve_replaced(
 
 
 async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) -> None:
-    """Wait until a new worker can run tasks. Without a `name`, the launcher chooses one."""
+    """Add a worker and wait until it can run tasks. If `name` is empty, the launcher generates one."""
     started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.probe_node(client, name):
@@ -468,7 +467,7 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
 async def _begin_add(
     options: GlobalOptions, subcommand: str, name: str, *, worker: bool = False, old: str = ""
 ) -> AsyncIterator[tuple[Launcher | None, Poller, NodeRecord | None]]:
-    """Do the same as `_begin_change`. On a local cluster, also start the new node first, and yield its record."""
+    """Like `_begin_change`, but for a local cluster also start the new node and yield its record."""
     timeout_s = TIMEOUT_S if options.address is None else MANUAL_TIMEOUT_S
     with _begin_change(options, subcommand, timeout_s) as (launcher, poller):
         if launcher is None:
@@ -477,7 +476,7 @@ async def _begin_add(
         async with launcher.add(name, worker=worker, old=old) as node:
 
             def progress(message: str) -> None:
-                launcher.check_alive(node.name)  # do not wait for a node whose process has ended
+                launcher.check_alive(node.name)  # fail fast if the node has exited
                 launcher.progress(message)
 
             poller.progress = progress
@@ -487,13 +486,13 @@ async def _begin_add(
 def _write_join_file(
     options: GlobalOptions, name: str, address: str, members: Membership, *, reuses_name: bool = False
 ) -> Path:
-    """Write the join file of a new member, and return its path. If the command is repeated, the file exists already.
+    """Write a new member's join file, unless an earlier run already did, and return its path.
 
-    With `reuses_name`, replace the file of an earlier member with this name, which contains its store id.
+    With `reuses_name`, overwrite the previous member's file, which contains its store id.
 
     Raises:
-        UsageError: the command does not use the join file of a member.
-        CliError: there is another file with this name.
+        UsageError: the command is not using a member's join file.
+        CliError: an unrelated file has the same name.
     """
     path, template_path = Path(f"{name}.join"), find_join_file(options)
     template = join_file.read(template_path)
@@ -518,19 +517,19 @@ def _write_join_file(
     return path
 
 
-# --- what all changes have in common ---------------------------------------------------------------------------------
+# --- shared helpers --------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def _begin_change(
     options: GlobalOptions, subcommand: str, timeout_s: float = TIMEOUT_S
 ) -> Iterator[tuple[Launcher | None, Poller]]:
-    """Yield the launcher (None for other machines) and the time limit of a change. If it ends early, say how to go on.
+    """Yield the launcher (None for a remote cluster) and a poller. On timeout or Ctrl-C, suggest how to resume.
 
     Args:
-        words: the command that continues the change. It has a name in place of ``leader``, because another node may
-            lead then: repeating ``node remove leader`` would remove a second node.
-        timeout_s: the default of ``--timeout``.
+        subcommand: the command that resumes the change, with ``leader`` resolved to a name. Leadership may move, so
+            repeating ``node remove leader`` would remove a second node.
+        timeout_s: the default for ``--timeout``.
     """
     resume_hint = _command(options, subcommand)
     make_poller = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
@@ -545,13 +544,13 @@ def _begin_change(
         error.try_ = resume_hint
         raise
     except asyncio.CancelledError:
-        if options.address is not None:  # `open_launcher` prints the same for a local cluster
+        if options.address is not None:  # `open_launcher` prints this for a local cluster
             output.notify(options, f"interrupted; to go on: {resume_hint}")
         raise
 
 
 def _read_local_nodes(options: GlobalOptions) -> dict[str, NodeRecord]:
-    """Return the nodes of the local cluster by name; none if the command line has chosen addresses or a join file."""
+    """Return the local cluster's nodes by name, or nothing if the command targets addresses or a join file."""
     nodes = local_directory(options).require().nodes if options.address is None else ()
     return {node.name: node for node in nodes}
 

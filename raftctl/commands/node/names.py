@@ -1,4 +1,4 @@
-"""The arguments that name nodes, and their checks."""
+"""Node selector arguments, and their resolution and validation."""
 
 import shlex
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="A node like n1
 async def resolve_local_nodes(
     options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selectors: Sequence[str]
 ) -> list[str]:
-    """Return the nodes of a local cluster that these words name. Raises CliError (exit code 3) for an unknown name."""
+    """Resolve selectors to a local cluster's node names. Raises CliError (exit code 3) for an unknown node."""
     return [
         record.node(name).name
         for name in await resolve_nodes(client, selectors, options.timeout_s(PROBE_TIMEOUT_S))
@@ -29,7 +29,7 @@ async def resolve_local_nodes(
 async def resolve_local_node(
     options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selector: str
 ) -> str:
-    """Return the one node of a local cluster that this word names. Raises UsageError if it names several."""
+    """Resolve a selector to a single local node. Raises UsageError if it matches several."""
     names = await resolve_local_nodes(options, client, record, [selector])
     if len(names) > 1:
         problem = f"{selector} names {len(names)} nodes, but this command takes one"
@@ -44,20 +44,20 @@ def check_leader_alias(
     command: str,
     resolved: Sequence[str] = (),
 ) -> None:
-    """Refuse the word ``leader`` if it does not name the node that the user probably means.
+    """Reject the ``leader`` alias when the user probably means a former leader.
 
-    For example, ``node pause leader`` pauses n1, and then n2 leads. Now ``node resume leader`` would mean n2, which is
-    not paused.
+    For example, ``node pause leader`` pauses n1, and n2 is elected. ``node resume leader`` would then select n2, which
+    is not paused.
 
     Args:
-        words: the nodes as they were typed.
-        affected: the nodes that the command could change: for ``node resume``, the paused ones.
-        state: how the message describes these nodes, for example ``paused``.
-        command: the command to suggest, without names of nodes.
-        chosen: the nodes that `selectors` name, if known.
+        selectors: the node arguments as typed.
+        candidates: the nodes that the command applies to, such as the paused ones for ``node resume``.
+        state: describes the candidates in the error message, for example ``paused``.
+        command: the subcommand to suggest, without node names.
+        resolved: the names that `selectors` resolve to, if known.
 
     Raises:
-        UsageError: the leader is not in `candidates`. The message names the nodes that are.
+        UsageError: the leader is not among `candidates`, which the message lists.
     """
     uses_alias = any(LEADER in selector.split(",") for selector in selectors)
     if uses_alias and candidates and set(candidates).isdisjoint(resolved):

@@ -1,4 +1,4 @@
-"""``raftctl node start``, ``stop``, ``restart``, ``kill``, ``pause`` and ``resume``, for nodes of a local cluster."""
+"""Process control: ``raftctl node start``, ``stop``, ``restart``, ``kill``, ``pause`` and ``resume``."""
 
 import signal
 from collections.abc import Sequence
@@ -103,13 +103,13 @@ async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
 
 
 def _filter_by_state(launcher: Launcher, *states: str) -> list[str]:
-    """Return the names of the nodes whose process is in one of these states."""
+    """Return the nodes whose process is in one of `states`."""
     directory = launcher.directory
     return [name for name in directory.require().names if directory.status(name).label in states]
 
 
 async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str], verb: str) -> None:
-    """Start nodes, and print which have started even if others fail."""
+    """Start nodes, reporting the successes before raising for any failures."""
     result = await launcher.start_nodes(names)
     failed = [failure.node for failure in result.failures]
     if running := [name for name in names if name not in failed]:
@@ -121,7 +121,7 @@ async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str
 def _report(
     options: GlobalOptions, names: Sequence[str], changed: Sequence[str], verb: str, noop_reason: str
 ) -> None:
-    """Print which nodes were changed, and which were already in the wanted state. The latter is not an error."""
+    """Print which nodes changed and which were already in the target state (not an error)."""
     unchanged = ", ".join(name for name in names if name not in changed)
     if unchanged and changed:
         output.notify(options, f"{unchanged}: {noop_reason}")

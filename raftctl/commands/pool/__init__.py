@@ -1,5 +1,5 @@
-"""``raftctl pool``: starts workers in Slurm or Kubernetes while tasks wait.
+"""``raftctl pool``: autoscaling of workers on Slurm or Kubernetes.
 
-`core` decides, `engines` knows the commands of these systems, and `loop` connects both to the cluster. `variables`
-chooses the environment of the commands and of the workers.
+`core` holds the scaling policy, `engines` wraps each system's CLI, and `loop` connects both to the cluster.
+`environment` filters the variables that engine commands and workers inherit.
 """

@@ -1,4 +1,4 @@
-"""``raftctl pool``: the options, and their checks."""
+"""Option parsing and validation for ``raftctl pool``."""
 
 import re
 from pathlib import Path
@@ -137,7 +137,7 @@ def _parse_labels(args: list[str]) -> dict[str, str]:
 
 
 def _resolve_join_file(text: str) -> str:
-    """Return the absolute path of the workers' join file. It need not exist here: compute nodes may have their own."""
+    """Return the absolute path of the workers' join file, which may exist only on the compute nodes."""
     path = Path(text).absolute()
     if path.exists() and (role := join_file.read(path).role) != join_file.WORKER:
         raise UsageError(

@@ -1,7 +1,7 @@
-"""What a pool submits and cancels. This module does no input or output.
+"""Sans-I/O autoscaling policy: which allocations to submit and cancel.
 
-The numbers come only from the engine's list and from the cluster, so a pool that was started again asks for nothing
-twice. The pool remembers only what it needs to notice that its workers do not work.
+All counts come from the engine and the cluster, so a restarted pool never submits duplicates. The pool keeps only the
+state that it needs to detect failing workers.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from raftctl.client.models import POOL_LABEL, TICKET_LABEL, NodeRow
 from raftd.scheduler.state.resources import PYTHON_LABEL
 
 MAX_PENDING = 4
-"""How many allocations may wait in the engine."""
+"""The maximum number of allocations queued in the engine."""
 
 MAX_FAILURES = 3
-"""The pool ends after this many allocations in a row whose worker never joined, or could not run their tasks."""
+"""The pool aborts after this many consecutive allocations whose worker never joined or could not run its tasks."""
 
 _POLL_SLACK_S = 30.0
 
@@ -32,7 +32,7 @@ class Plan(NamedTuple):
 
 @dataclass
 class UnprovenAllocation:
-    """An allocation whose worker has been of no use so far, and some of the tasks that waited at its submission."""
+    """An allocation that has not run a task yet, with a sample of the tasks pending when it was submitted."""
 
     ticket: str
     task_ids: AbstractSet[str]
@@ -40,16 +40,16 @@ class UnprovenAllocation:
 
 
 class Pool:
-    """The decisions of one pool.
+    """The scaling policy for one pool.
 
     Args:
-        most: the maximum number of allocations.
-        poll_interval_s: how often the caller calls `observe_nodes`. Each worker must stay in the cluster for longer than this.
+        max_size: the maximum number of allocations.
+        poll_interval_s: the interval between `observe_nodes` calls. Every worker must stay registered for longer.
 
     Attributes:
-        workers: those of this pool that are up.
-        kinds: the kinds of tasks that its workers offer; empty until one has joined.
-        failed: the allocations that have ended in a row and were of no use, by id.
+        workers: the pool's live workers.
+        kinds: the task kinds that they support; empty until one has joined.
+        failed: consecutive allocations that exited without running a task, by id.
     """
 
     def __init__(self, name: str, max_size: int, poll_interval_s: float) -> None:
@@ -61,13 +61,13 @@ class Pool:
         self.kinds: tuple[str, ...] = ()
         self.labels: dict[
             str, str
-        ] = {}  # those that the workers have set by themselves, as far as they matter
+        ] = {}  # relevant labels that the workers set themselves
         self.failed: dict[str, UnprovenAllocation] = {}
 
     def observe_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
-        """Take in the present nodes of the cluster. `now_s` is from a monotonic clock."""
+        """Update the pool from the cluster's current nodes. `now_s` is monotonic time."""
         if now_s - self._last_poll_s > self._poll_interval_s + _POLL_SLACK_S:
-            # This process was paused, or the cluster was down. Workers may have joined and left in this time.
+            # This process was suspended or the cluster was down, so workers may have come and gone unobserved.
             self._unproven.clear()
         self._last_poll_s = now_s
         pool_nodes = [node for node in nodes if node.labels.get(POOL_LABEL) == self._name]
@@ -88,49 +88,50 @@ class Pool:
         self.failed.clear()
 
     def record_submitted(self, allocation: str, ticket: str) -> None:
-        """Expect a worker with this ticket."""
+        """Track a new allocation, whose worker will carry `ticket` as a label."""
         self._unproven[allocation] = UnprovenAllocation(ticket, self._task_ids)
 
     def record_cancelled(self, allocation: str) -> None:
-        """Do not expect the worker of this allocation any more."""
+        """Stop tracking a cancelled allocation."""
         self._unproven.pop(allocation, None)
 
     @property
     def should_abort(self) -> bool:
-        """Whether further allocations would probably fail, too."""
+        """Whether so many allocations have failed that new ones probably would too."""
         return len(self.failed) >= MAX_FAILURES
 
     def plan(
         self, allocations: Mapping[str, bool], demand: int, task_ids: AbstractSet[str] = frozenset()
     ) -> Plan:
-        """Return what to do now. Read the list first, then the nodes, then the demand.
+        """Return the next scaling actions.
 
-        In another order, a worker that joins between two of these reads could be counted as missing.
+        The caller must read the allocations, the nodes and the demand in that order. Otherwise a worker that joins
+        between two reads could be counted as missing.
 
         Args:
-            listed: for each allocation that the engine lists, whether it waits for its start.
-            missing: how many empty workers the waiting tasks would fill.
-            task_ids: the first waiting task of each class that they could run.
+            allocations: maps each allocation that the engine lists to whether it is pending.
+            demand: the number of idle workers that the pending tasks would fill.
+            task_ids: the first pending task of each class that the workers could run.
         """
         self._task_ids = task_ids
         for allocation, entry in tuple(self._unproven.items()):
             if entry.has_joined and not entry.task_ids <= task_ids:
-                self._record_success(allocation)  # it may have run short tasks between two looks
+                self._record_success(allocation)  # it may have run short tasks between polls
             elif allocation not in allocations:
                 self.failed[allocation] = self._unproven.pop(allocation)
         pending = tuple(allocation for allocation, is_pending in allocations.items() if is_pending)
         if not demand or self.should_abort:
-            # With more workers than started allocations, the list is out of date. Cancelling could end running tasks.
+            # More workers than running allocations means the listing is stale, so cancelling could kill tasks.
             return Plan(cancel=pending if len(self.workers) <= len(allocations) - len(pending) else ())
-        # A list that lacks allocations, for example because of a wrong --list, must not lift the maximum.
+        # An incomplete listing, for example from a faulty --list, must not raise the size limit.
         count = max(len(allocations), len(self.workers))
-        # An idle worker counts like one that is starting. If it does not take the tasks, another one would not either.
+        # Idle workers count as spare capacity, like starting ones: a new worker would not take the tasks either.
         spare = count - sum(map(_is_busy, self.workers))
         return Plan(max(0, min(demand - spare, self._max_size - count, MAX_PENDING - len(pending))))
 
 
 def _is_busy(node: NodeRow) -> bool:
-    """Return whether tasks use a part of a worker. One that waits for others keeps only its memory and GPUs."""
+    """Return whether any resources are in use. A task that is blocked on others holds only its memory and GPUs."""
     return (
         node.slots_free < node.slots or node.memory_free_mib < node.memory_mib or node.gpus_free < node.gpus
     )

@@ -1,4 +1,4 @@
-"""The systems that start workers. Each is a few command lines, and the text that the first of them reads."""
+"""Slurm and Kubernetes engines, each defined by shell command templates and a job script or manifest."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from raftd.base.config import NODE_STOP_S
 COMMAND_TIMEOUT_S = 120
 _EXIT_NOT_FOUND = 127
 _PENDING_STATES = ("PENDING", "PD", "PEND", "Q", "QUEUED")
-"""What Slurm, LSF and PBS call an allocation that has not started."""
+"""The Slurm, LSF and PBS states of a queued allocation."""
 _POD_USER = 10001
 
 JOB_PREFIX = "raft-"
-"""Begins the name of a pool's jobs in Slurm. The pool cancels jobs by name, and the user may have others called gpu."""
+"""The Slurm job name prefix. The pool cancels jobs by name, so it must not match a user's own job called "gpu"."""
 
 
 class WorkerSpec(Record):
-    """What all workers of a pool have in common.
+    """The configuration shared by a pool's workers.
 
     Attributes:
-        file: the path of their join file, or the name of their secret.
-        memory_mib, gpus, time_limit_ms: 0 if the pool was not told.
-        image: only for Kubernetes.
-        withheld: the names of the pool's environment variables that they must not get.
+        file: the join file path, or the Kubernetes secret name.
+        memory_mib, gpus, time_limit_ms: 0 if unspecified.
+        image: the container image (Kubernetes only).
+        withheld: the pool's environment variables that workers must not inherit.
     """
 
     pool: str
@@ -51,9 +51,9 @@ class WorkerSpec(Record):
     withheld: tuple[str, ...] = ()
 
     def build_command(self, join_file: str) -> str:
-        """Return the line of a shell that becomes one worker. It finds out itself which GPUs it was given."""
-        # Unlike `unset`, env also removes exported functions and names such as a.b. After exec, no shell is left whose
-        # variables a task could read in /proc.
+        """Return the shell command that execs a worker. The worker detects its allocated GPUs itself."""
+        # Unlike `unset`, env also removes exported functions and names such as a.b. exec leaves no parent shell whose
+        # environment a task could read from /proc.
         env = ["env", *(arg for name in self.withheld for arg in ("-u", name))] if self.withheld else []
         argv = ["exec", *env, "raftd", "run", "--join-file", join_file, "--slots", str(self.slots)]
         argv += [arg for name, value in self.labels.items() for arg in ("--label", f"{name}={value}")]
@@ -65,15 +65,15 @@ class WorkerSpec(Record):
 def _render_batch_script(spec: WorkerSpec) -> str:
     name = JOB_PREFIX + spec.pool
     lines = [
-        "#!/usr/bin/env bash",  # dash would not pass the function `module` on
-        f"#SBATCH --job-name={name} --output={name}-%j.out",  # for a wrapper that --submit names
+        "#!/usr/bin/env bash",  # dash would drop the exported `module` function
+        f"#SBATCH --job-name={name} --output={name}-%j.out",  # for custom --submit wrappers
         "#SBATCH --nodes=1 --ntasks=1 --no-requeue",
         f"#SBATCH --cpus-per-task={spec.slots}",
     ]
     lines += [f"#SBATCH --mem={spec.memory_mib}M"] if spec.memory_mib else []
     lines += [f"#SBATCH --gres=gpu:{spec.gpus}"] if spec.gpus else []
     lines += [f"#SBATCH --time={-(-spec.time_limit_ms // 60_000)}"] if spec.time_limit_ms else []
-    # Compute nodes usually see the same files, but nothing activates a virtual environment there.
+    # Compute nodes usually share the file system, but the virtual environment is not activated there.
     lines.append(f'PATH={shlex.quote(str(Path(sys.executable).parent))}:"$PATH"')
     return "\n".join((*lines, spec.build_command(spec.file), ""))
 
@@ -81,7 +81,7 @@ def _render_batch_script(spec: WorkerSpec) -> str:
 def _render_manifest(spec: WorkerSpec) -> str:
     limits = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
     limits |= {"nvidia.com/gpu": str(spec.gpus)} if spec.gpus else {}
-    # The files of a secret belong to root and others can read them, but a join file must be private.
+    # Mounted secrets are root-owned and world-readable, but a join file must be private.
     copy = "install -m 600 /mnt/join/workers.join /tmp/workers.join"
     container = {
         "name": "worker",
@@ -99,11 +99,11 @@ def _render_manifest(spec: WorkerSpec) -> str:
         "enableServiceLinks": False,  # a service named raftd would set variables that raftd reads as settings
         "securityContext": {**user, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [container],
-        # If the secret is missing, the pod must fail. Otherwise it would wait for ever, and the pool would say nothing.
+        # Optional, so that a missing secret fails the pod instead of leaving it silently pending forever.
         "volumes": [{"name": "join", "secret": {"secretName": spec.file, "optional": True}}],
     }
     labels = {"raft-pool": spec.pool}
-    # A Job, because Kubernetes does not delete a bare pod that has ended.
+    # Use a Job, because Kubernetes does not clean up finished bare pods.
     job = {
         "apiVersion": "batch/v1",
         "kind": "Job",
@@ -118,16 +118,16 @@ def _render_manifest(spec: WorkerSpec) -> str:
 
 
 class Engine(Record):
-    """The command lines of a system that starts workers. ``{name}``, ``{id}`` and ``{options}`` are filled in.
+    """Shell command templates for a workload manager, with ``{name}``, ``{id}`` and ``{options}`` placeholders.
 
     Attributes:
-        describe: returns the standard input of `submit`.
-        submit: starts an allocation. The last word that it prints is the id.
-        list: prints a line with the id and the state of each allocation of the pool that has not ended.
-        cancel: cancels an allocation that has not started.
-        check: fails if `submit` would, and starts nothing; empty if there is no such command.
-        output: prints the last lines that an allocation has written.
-        output_hint: what the user can try if `output` fails.
+        render: returns the script or manifest that `submit` reads from stdin.
+        submit: submits an allocation and prints its id as the last field.
+        list: prints the id and state of each of the pool's unfinished allocations, one per line.
+        cancel: cancels a pending allocation.
+        check: a dry run of `submit`; empty if unsupported.
+        output: prints the tail of an allocation's output.
+        output_hint: the hint to show if `output` fails.
     """
 
     render: Callable[[WorkerSpec], str]
@@ -163,12 +163,12 @@ ENGINES = {"slurm": SLURM, "kubernetes": KUBERNETES}
 
 
 def parse_slurm_time_ms(options: Sequence[str]) -> int:
-    """Return the time limit in these options of ``sbatch``; 0 if there is none."""
+    """Extract the time limit from ``sbatch`` options, or return 0 if there is none."""
     matches = re.findall(r"(?:^| )(?:--time[= ]|-t ?)(?:(\d+)-)?(\d+(?::\d+){0,2})(?= |$)", " ".join(options))
     if not matches:
         return 0
     days, parts = matches[-1][0], [int(part) for part in matches[-1][1].split(":")]
-    # The first number means hours after days or in H:M:S, and minutes otherwise.
+    # The first field is hours in D-H and H:M:S, and minutes otherwise.
     units_s = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
     return 1000 * (
         86_400 * int(days or 0) + sum(part * unit for part, unit in zip(parts, units_s, strict=False))
@@ -176,15 +176,15 @@ def parse_slurm_time_ms(options: Sequence[str]) -> int:
 
 
 class CommandFailed(CliError):
-    """A command of the engine has failed. The message contains what it has printed."""
+    """An engine command failed. The message includes its output."""
 
     retryable = True
 
 
 class EngineClient:
-    """Runs the commands of an engine for one pool.
+    """Runs an engine's commands on behalf of one pool.
 
-    All coroutines raise `CommandFailed`, or `UsageError` if the program of a command is not installed.
+    All coroutines raise `CommandFailed`, or `UsageError` if the executable is not installed.
     """
 
     def __init__(self, engine: Engine, name: str, options: Sequence[str]) -> None:
@@ -193,24 +193,24 @@ class EngineClient:
         self._succeeded: set[str] = set()
 
     def format_command(self, template: str, allocation: str = "") -> str:
-        """Return a command line of the engine as it is run."""
+        """Substitute the placeholders in a command template."""
         values = {**self._values, "id": shlex.quote(allocation)}
         return re.sub(r"\{(name|options|id)\}", lambda match: values[match[1]], template)
 
     async def list_allocations(self) -> dict[str, bool]:
-        """Return for each allocation whether it waits for its start."""
+        """Map each allocation id to whether it is pending."""
         rows = [line.split() for line in (await self.run(self.engine.list)).splitlines()]
         return {row[0]: row[-1].upper() in _PENDING_STATES for row in rows if row}
 
     async def submit(self, spec: WorkerSpec) -> str:
-        """Ask for one worker. Return the id of its allocation."""
+        """Submit an allocation for one worker and return its id."""
         fields = (await self.run(self.engine.submit, stdin=self.engine.render(spec))).split()
         if not fields:
             raise CommandFailed(f"`{self.format_command(self.engine.submit)}` has printed no id")
-        return fields[-1].partition(";")[0]  # Slurm may append the name of its cluster
+        return fields[-1].partition(";")[0]  # Slurm may append its cluster name
 
     async def run(self, template: str, allocation: str = "", stdin: str = "") -> str:
-        """Run a command line of the engine, and return its standard output."""
+        """Run a command template and return its stdout."""
         command = self.format_command(template, allocation)
         # Without pipefail, `qstat | awk ...` would print an empty list if qstat fails.
         bash = ("bash", "-o", "pipefail", "-c", command)

@@ -1,4 +1,4 @@
-"""The loop of a pool: reads the engine's list and the cluster's demand, and carries out the plan of the core."""
+"""The autoscaler's control loop: polls allocations and demand, and executes the policy's plan."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ MAX_BACKOFF_S = 900.0
 
 
 class PoolLoop:
-    """One run of a pool.
+    """Drives a `Pool` against an engine and a cluster.
 
     Args:
-        most: the maximum number of allocations.
-        interval_s: the time between two rounds.
+        max_size: the maximum number of allocations.
+        interval_s: the reconciliation interval.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class PoolLoop:
         self._unfit: set[str] = set()
 
     async def dry_run(self) -> None:
-        """Print what the first round would do, and let the engine check an allocation."""
+        """Validate an allocation with the engine and print the initial plan."""
         await self._validate_options()
         plan = await self._plan(await self._engine_client.list_allocations())
         command, text = (
@@ -66,10 +66,10 @@ class PoolLoop:
         output.emit(self._options, payload, [], lambda: f"{command} <<'END'\n{text}END\n# {summary}")
 
     async def run(self) -> None:
-        """Run until Ctrl-C.
+        """Reconcile until cancelled, backing off exponentially when engine commands fail.
 
         Raises:
-            RaftdError: the engine refuses the options, the workers are of no use, or the cluster refuses the pool.
+            RaftdError: the engine rejects the options, allocations keep failing, or the cluster rejects the pool.
         """
         delay_s = self._interval_s
         async with background_task(self._watch_nodes()):
@@ -91,7 +91,7 @@ class PoolLoop:
     async def _reconcile(self) -> None:
         allocations = await self._engine_client.list_allocations()
         if not self._is_validated:
-            # A pool that starts again may be at the engine's limit of jobs, and would fail the check.
+            # A restarted pool may already be at the engine's job limit, which would fail validation.
             if not allocations:
                 await self._validate_options()
             self._is_validated = True
@@ -144,10 +144,10 @@ class PoolLoop:
         self._pool.observe_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
 
     async def _watch_nodes(self) -> None:
-        """Notice workers that join and end between two rounds. The cluster keeps no record of them."""
+        """Poll for workers that join and exit between reconciliations, since the cluster keeps no record of them."""
         while True:
             await asyncio.sleep(self._poll_interval_s)
-            with suppress(Unavailable):  # the next round reports it
+            with suppress(Unavailable):  # the next reconciliation reports it
                 await self._poll_nodes()
 
     async def _diagnose_failure(self) -> CliError:

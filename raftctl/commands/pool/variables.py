@@ -1,7 +1,7 @@
-"""Which environment variables of a pool reach the commands of its engine, and which reach its workers.
+"""Environment filtering for engine commands and pool workers.
 
-``sbatch``, ``bsub`` and ``qsub -V`` pass all their variables on to the job, and a worker passes its own on to the tasks
-of all submitters. So the job's script removes those of the pool by name. What the engine adds is not affected.
+``sbatch``, ``bsub`` and ``qsub -V`` export their whole environment to the job, and every submitter's tasks inherit the
+worker's. The job script therefore unsets the pool's variables by name, leaving those that the engine adds.
 """
 
 import os
@@ -22,30 +22,30 @@ _WORKER_ALLOWLIST = re.compile(r"""(?x)
     """)
 
 _SECRET = re.compile(r"(?i)JWT|TOKEN|SECRET|PASS|KEY|CRED|AUTH")
-"""Finds the exceptions from `_WORKER_ALLOWLIST`, such as SLURM_JWT."""
+"""Matches names to withhold even if they are allowlisted, such as SLURM_JWT."""
 
 
 def build_engine_env() -> dict[str, str]:
-    """Return the variables for the commands of the engine."""
+    """Return the environment for engine commands."""
     excluded = [
         r"RAFT(D|CTL)_.*",  # the pool's own token and join file
-        r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # the worker would offer what the pool's process has
-        r"(SQUEUE|SCANCEL)_.*",  # filters, which would hide allocations
-        *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # those of the pool's slot
+        r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # workers would advertise the pool process's resources
+        r"(SQUEUE|SCANCEL)_.*",  # filters that would hide allocations
+        *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # thread limits of the pool's own slot
     ]
     return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(excluded), name)}
 
 
 def find_withheld_variables(inherit: Sequence[str], options: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the variables `build_engine_env` that workers must not get.
+    """Return the names in `build_engine_env` that workers must not inherit.
 
     Args:
-        inherit: the names and patterns of ``--inherit-env``.
-        options: those for ``sbatch``.
+        inherit: the names and glob patterns from ``--inherit-env``.
+        options: the ``sbatch`` options.
 
     Raises:
-        InvalidRequest: an entry of `inherit` matches no variable.
-        UsageError: ``--export`` names a variable that would be removed.
+        InvalidRequest: an `inherit` entry matches no variable.
+        UsageError: ``--export`` names a variable that would be withheld.
     """
     names = build_engine_env().keys()
     check_inherited(inherit, names)
