@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from shlex import join, quote
 
-from raftctl.cluster import machines, spawn, ssh, start_errors
-from raftctl.cluster.machines import LaunchStatus
+from raftctl.cluster import backend, spawn, ssh, start_errors
+from raftctl.cluster.backend import LaunchStatus
 from raftctl.cluster.membership import LEADER
 from raftctl.cluster.start_errors import HostFailed, HostsFailed, StartFailed
 from raftctl.discovery.cluster_files import (
@@ -262,7 +262,7 @@ class SshBackend:
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
         """Stop the nodes and their orphans, escalating to SIGKILL after the grace period."""
         self._progress(f"stopping {', '.join(names)}")
-        grace_s = NODE_STOP_S if graceful else machines.STOP_GRACE_S
+        grace_s = NODE_STOP_S if graceful else backend.STOP_GRACE_S
         # A shell's background process ignores SIGQUIT during startup, so always send SIGTERM as well.
         signals = "TERM CONT" if graceful else "QUIT TERM CONT"
         return await self._apply_script(
@@ -270,7 +270,7 @@ class SshBackend:
             f"""
             look; [ -z "$pids" ] || {{ echo changed; for word in {signals}; do kill -$word $pids; done; }} 2>/dev/null
             wait_gone {round(10 * grace_s)} $pids || kill_now $pids
-            wait_gone {round(10 * machines.ORPHAN_GRACE_S)} $(left) || kill_now $(left)
+            wait_gone {round(10 * backend.ORPHAN_GRACE_S)} $(left) || kill_now $(left)
             """,
             extra_s=2 * grace_s,  # wait_gone counts only the time it sleeps
         )

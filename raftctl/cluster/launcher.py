@@ -22,8 +22,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, partitions, ports, resource_split
+from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.machines import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.membership import LEADER, AddRejected
 from raftctl.cluster.start_errors import (
     RETRY_HINT,
@@ -254,9 +254,7 @@ class Launcher:
         ]
         result = await self.start()
         started = result.started
-        while (
-            remaining and not result.failures
-        ):  # with one node down, stopping another could lose quorum
+        while remaining and not result.failures:  # with one node down, stopping another could lose quorum
             name = next((name for name in remaining if name != result.leader), remaining[0])
             remaining.remove(name)
             async with node_context(name):
@@ -558,9 +556,7 @@ class Launcher:
             try:
                 await Poller(self.timeout_s, self.progress).until(poll)
             except WaitTimedOut:
-                stack.enter_context(
-                    lock_cluster(name, 0, description)
-                )  # raises Busy, naming the lock holder
+                stack.enter_context(lock_cluster(name, 0, description))  # raises Busy, naming the lock holder
             yield
 
 

@@ -121,9 +121,7 @@ class LocalCluster:
 
 def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion and return its result. Ctrl-C cancels it."""
-    if (
-        not _has_running_loop()
-    ):  # always the case at exit, when threads can no longer be started
+    if not _has_running_loop():  # always the case at exit, when threads can no longer be started
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             return runner.run(coroutine)
     thread = LoopThread()  # the calling thread already runs an event loop, as in a notebook

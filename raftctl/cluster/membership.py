@@ -151,9 +151,7 @@ async def add_member(
         except errors.RaftdError as error:
             raise AddRejected(error.message, error.try_, error.exit_code) from error
 
-    target_index = (
-        0  # once the new node applies this index, it knows the members and can fetch their blobs
-    )
+    target_index = 0  # once the new node applies this index, it knows the members and can fetch their blobs
 
     async def poll(members: Membership) -> str:
         nonlocal target_index

@@ -49,9 +49,7 @@ def _find_ssh() -> BaseCommand:
 
 def resolve_host(target: str) -> str:
     """Resolve ``[USER@]HOST``, which may be an ssh config alias, to a host name without connecting."""
-    _, text, _ = _find_ssh()["-G", target].run(
-        retcode=None
-    )  # config errors surface on connect
+    _, text, _ = _find_ssh()["-G", target].run(retcode=None)  # config errors surface on connect
     names = (line.removeprefix("hostname ") for line in text.splitlines() if line.startswith("hostname "))
     return next(names, target.rpartition("@")[2])
 

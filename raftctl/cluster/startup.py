@@ -14,7 +14,7 @@ from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
 from raftctl.cluster import join_files, start_errors
-from raftctl.cluster.machines import Backend, LaunchStatus
+from raftctl.cluster.backend import Backend, LaunchStatus
 from raftctl.cluster.readiness import (
     NOT_STARTED,
     UNREACHABLE,

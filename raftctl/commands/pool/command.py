@@ -21,8 +21,8 @@ from raftctl.commands.pool.engines import (
     WorkerSpec,
     parse_slurm_time_ms,
 )
+from raftctl.commands.pool.environment import find_withheld_variables
 from raftctl.commands.pool.loop import PoolLoop
-from raftctl.commands.pool.variables import find_withheld_variables
 from raftctl.commands.submit.option_values import parse_pair
 from raftctl.discovery.target import NAME_PATTERN
 from raftctl.errors import UsageError

@@ -59,9 +59,7 @@ class Pool:
         self._task_ids: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
-        self.labels: dict[
-            str, str
-        ] = {}  # relevant labels that the workers set themselves
+        self.labels: dict[str, str] = {}  # relevant labels that the workers set themselves
         self.failed: dict[str, UnprovenAllocation] = {}
 
     def observe_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:

@@ -15,7 +15,7 @@ from subprocess import PIPE
 
 from raftctl.base.record import Record
 from raftctl.base.text import to_json
-from raftctl.commands.pool.variables import build_engine_env
+from raftctl.commands.pool.environment import build_engine_env
 from raftctl.errors import CliError, UsageError
 from raftd.base.config import NODE_STOP_S
 

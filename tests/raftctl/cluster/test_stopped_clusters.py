@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import machines, ports
+from raftctl.cluster import backend, ports
 from raftctl.cluster.launcher import Launcher
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import LEGACY_FORMAT, ClusterRecord
@@ -88,8 +88,8 @@ def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
     start: Start,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
-    monkeypatch.setattr(machines, "ORPHAN_GRACE_S", 0.1)
+    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
+    monkeypatch.setattr(backend, "ORPHAN_GRACE_S", 0.1)
     deaf, left, bystander = start(), start(**{MARKER_VARIABLE: directory.marker(stopped, "n2")}), start()
     directory.write_process("n1", deaf)
     directory.write_process("n3", replace(bystander, started="0"))  # n3 had this pid before
@@ -106,7 +106,7 @@ def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
     start: Start,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
+    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     directory.write(replace(stopped, format=LEGACY_FORMAT))
     for path in directory.path.glob("*.join"):
         path.write_text("join_file = 1")
@@ -141,7 +141,7 @@ def test_a_copy_of_a_cluster_does_not_control_the_original(
 def test_a_damaged_cluster_is_deleted_only_with_purge(
     raftctl: Raftctl, directory: ClusterDirectory, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machines, "STOP_GRACE_S", 0.1)
+    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     directory.write_process("n1", node := start())
     (directory.path / "cluster.json").write_text("{")
     assert states(raftctl) == ["broken"]
