@@ -1,20 +1,20 @@
-# An image with raftd and raftctl. Build it from the root of the repository:
+# An image with raftd and raftctl. Build it from the repository root:
 #     docker build -f contrib/Dockerfile -t raft-scheduler .
-# Tasks run in this image, so choose a BASE with their programs. It needs Python 3.11 or later, and useradd.
+# Tasks run in this image, so choose a BASE that has their dependencies, Python 3.11 or later, and useradd.
 ARG BASE=python:3.13-slim
 
 FROM $BASE AS build
 COPY pyproject.toml README.md LICENSE /source/
 COPY raftd /source/raftd
 COPY raftctl /source/raftctl
-# Schedules need the time zones, which small images lack. --project needs uv.
+# Schedules need tzdata, which slim images omit. --project needs uv.
 RUN python3 -m venv --system-site-packages /opt/raft && /opt/raft/bin/pip install --no-cache-dir /source tzdata uv
 
 FROM $BASE
 COPY --from=build /opt/raft /opt/raft
 RUN useradd --uid 10001 --user-group --create-home --home-dir /var/lib/raft raft
 ENV PATH=/opt/raft/bin:$PATH HOME=/var/lib/raft
-# A number, because Kubernetes cannot check with a name that the user is not root.
+# Kubernetes can only verify runAsNonRoot for a numeric user.
 USER 10001:10001
 WORKDIR /var/lib/raft
 EXPOSE 7411 7412

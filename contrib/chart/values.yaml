@@ -1,14 +1,14 @@
-# The image that you have built from contrib/Dockerfile.
+# Required: an image built from contrib/Dockerfile.
 image: ""
 imagePullSecrets: []
 
-# A node that is stopped gives its tasks their --grace, which is at most 10 minutes. It ends as soon as they have ended.
+# Covers the maximum task --grace of 10 minutes. A stopping node exits as soon as its tasks have finished.
 terminationGracePeriodSeconds: 660
 
 members:
-  # As many as `raftctl cluster prepare` got. Another number does not add or remove members.
+  # Must match the member count passed to `raftctl cluster prepare`. Changing it does not add or remove members.
   replicas: 3
-  # Options of `raftd run`. Members run no tasks: these could read the keys of the cluster.
+  # Extra arguments for `raftd run`. Members run no tasks, because tasks could read the cluster's keys.
   args: ["--slots", "0"]
   storage: 10Gi
   storageClassName: ""
@@ -17,9 +17,9 @@ members:
 
 workers:
   replicas: 2
-  # Options of `raftd run`, such as ["--label", "zone=a"].
+  # Extra arguments for `raftd run`, such as ["--label", "zone=a"].
   args: []
-  # A worker offers the cores and the memory of its limits.
+  # A worker advertises its CPU and memory limits as its capacity.
   resources:
     limits: {cpu: 2, memory: 4Gi}
   nodeSelector: {}

@@ -1,7 +1,7 @@
-"""Refuses the builtin ``id`` in the rules of the state machine, unless a comment says why it only saves time.
+"""Lint rule: the state machine may use the builtin ``id`` only with a comment that explains why it "only saves time".
 
-Equal records are often one object in a node that has applied the log, and several in one that has read a snapshot. If
-the result of a rule depended on that, the two nodes would get different states from the same log.
+Equal records are often a single object on a node that applied the log, but distinct objects on one that restored a
+snapshot. A rule whose result depended on identity would make the replicas diverge.
 """
 
 import ast
@@ -14,7 +14,7 @@ REASON = "only saves time"
 
 
 def unexplained(source: str) -> Iterator[int]:
-    """Yield the numbers of the lines that use ``id`` without the reason in a comment, in this line or just above."""
+    """Yield the line numbers that use ``id`` without a justifying comment on or directly above the line."""
     lines = source.splitlines()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Name) and node.id == "id" and isinstance(node.ctx, ast.Load):

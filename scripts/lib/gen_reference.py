@@ -1,4 +1,4 @@
-"""Generates the reference of the SDK from its signatures and docstrings."""
+"""Generates the SDK reference from signatures and docstrings."""
 
 import inspect
 import re
@@ -32,7 +32,7 @@ CLASSES = {
     "Future": Future,
     "LocalCluster": LocalCluster,
 }
-"""Each of these has a heading."""
+"""Classes with their own section, by heading."""
 
 CREATED_BY_USERS = (RaftExecutor, Client, LocalCluster)
 
@@ -43,7 +43,7 @@ VALUES = {
 
 
 def signature(name: str, function: Any) -> str:
-    """Return the name and the signature of a function or class, without ``self`` and the names of modules."""
+    """Format the signature of a function or class, omitting ``self`` and module prefixes."""
     found = inspect.signature(function)
     parameters = [
         one.replace(annotation=Plain(one.annotation))
@@ -52,12 +52,12 @@ def signature(name: str, function: Any) -> str:
     ]
     returned = found.empty if inspect.isclass(function) else Plain(found.return_annotation)
     text = str(found.replace(parameters=parameters, return_annotation=returned))
-    text = re.sub(r"<(\w+\.\w+): '\w+'>", r"\1", text)  # a default that is a member of an enum
+    text = re.sub(r"<(\w+\.\w+): '\w+'>", r"\1", text)  # enum members as defaults
     return f"**`{name}`**`{text}`"
 
 
 class Plain:
-    """An annotation that prints itself as users would write it."""
+    """An annotation whose repr is what users would write."""
 
     def __init__(self, annotation: object) -> None:
         self._text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
@@ -67,7 +67,7 @@ class Plain:
 
 
 def wrapped(text: str, indent: str, bullet: str = "") -> list[str]:
-    """Return the lines of a paragraph or of an item of a list."""
+    """Wrap a paragraph or list item."""
     return textwrap.wrap(
         " ".join(text.replace("``", "`").split()),
         WIDTH,
@@ -79,7 +79,7 @@ def wrapped(text: str, indent: str, bullet: str = "") -> list[str]:
 
 
 def described(documented: object, indent: str) -> Iterator[str]:
-    """Yield a docstring in Markdown: its prose and examples, and then a list of its arguments and errors."""
+    """Render a docstring as Markdown: prose and examples, then a list of arguments and errors."""
     prose, items = "", list[str]()
     for paragraph in (inspect.getdoc(documented) or "").split("\n\n"):
         title, _, body = paragraph.partition(":\n")
@@ -103,13 +103,13 @@ def described(documented: object, indent: str) -> Iterator[str]:
 
 
 def entry(head: str, documented: object, indent: str = "") -> Iterator[str]:
-    """Yield an item of a list: a signature, and below it the docstring."""
+    """Render a list item with a signature and its docstring."""
     yield f"{indent}- {head}<br>"
     yield from described(documented, f"{indent}  ")
 
 
 def members(cls: type, indent: str = "") -> Iterator[str]:
-    """Yield the entries of the public methods and properties of a class, in the order of their definitions."""
+    """Render a class's public methods and properties in definition order."""
     for base in reversed(cls.__mro__):
         for name, member in vars(base).items() if base.__module__.startswith("raft") else ():
             if name.startswith("_"):
@@ -121,7 +121,7 @@ def members(cls: type, indent: str = "") -> Iterator[str]:
 
 
 def value(name: str) -> Iterator[str]:
-    """Yield the entry of a record or an enum, with its members."""
+    """Render a struct or enum and its members."""
     cls: type[Struct | Enum] = getattr(m, name)
     if issubclass(cls, Enum):
         yield from entry(f"**`{name}`**: {', '.join(f'`{one.name}`' for one in cls)}", cls)
@@ -131,7 +131,7 @@ def value(name: str) -> Iterator[str]:
 
 
 def reference() -> Iterator[str]:
-    """Yield the lines of the whole page."""
+    """Render the whole reference, line by line."""
     yield HEAD.strip()
     for title, cls in CLASSES.items():
         yield f"\n## `{title}`\n"

@@ -1,14 +1,14 @@
-"""The build and the web server of ``scripts/lab``.
+"""Builds and serves the Raft lab for ``scripts/lab``.
 
-The folder that it builds has these files:
+The output directory contains:
 
-- ``index.html``, and the other HTML, CSS and JavaScript files of ``docs/lab``
-- ``dashboard/``: the colours (``colours.css``) and the helpers of the dashboard's page
-- ``pyodide/``: Python for the browser
-- ``lab.zip``: msgspec, and the Python files and scenarios under their paths in this repository. The page unpacks it
-  into Python's working directory with ``unpackArchive``.
-- ``sizes.json``: the bytes of each large file by its path, for the progress bar. The header Content-Length cannot
-  tell them if the web server compresses files.
+- ``index.html`` and the other HTML, CSS and JavaScript files from ``docs/lab``
+- ``dashboard/``: the palette (``colours.css``) and DOM helpers shared with the dashboard
+- ``pyodide/``: the Python runtime for the browser
+- ``lab.zip``: msgspec, plus Python sources and scenarios under their repository paths. The lab extracts it into
+  Python's working directory with ``unpackArchive``.
+- ``sizes.json``: sizes of the large files in bytes, for the progress bar. Content-Length is unusable if the server
+  compresses responses.
 - ``licences.txt``
 """
 
@@ -31,7 +31,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DOWNLOADS = ROOT / "build" / "lab-downloads"
 DASHBOARD = ROOT / "raftctl" / "dashboard" / "page"
 
-# Change these together: the wheel must fit the Python and the platform of Pyodide.
+# Update these together: the wheel must match Pyodide's Python version and platform.
 PYODIDE = "314.0.8"
 PYODIDE_SHA256 = "9a52704e0ae5b07aaacb8e4fed9f1658e8024694a078695ea45ac79dee4cefcb"
 MSGSPEC = "0.23.0"
@@ -77,12 +77,12 @@ All other files belong to raft-scheduler, under this licence:
 
 
 def fail(problem: str, advice: str) -> NoReturn:
-    """Exit with an error and the next step."""
+    """Exit with an error message and a hint."""
     sys.exit(f"error: {problem}\ntry: {advice}")
 
 
 def download(name: str, sha256: str, command: list[str]) -> Path:
-    """Return the path of a package. Run the command that fetches it, unless an earlier build has done so."""
+    """Return the path of a checksum-verified package, running `command` to download it unless it is cached."""
     path = DOWNLOADS / name
 
     def is_complete() -> bool:
@@ -108,14 +108,14 @@ def download(name: str, sha256: str, command: list[str]) -> Path:
 
 
 def pyodide_files() -> dict[str, bytes]:
-    """Return the files of Pyodide that a browser needs."""
+    """Return the Pyodide files that the browser needs."""
     command = ["npm", "pack", "--loglevel=error", f"pyodide@{PYODIDE}"]
     files = {}
     with tarfile.open(download(f"pyodide-{PYODIDE}.tgz", PYODIDE_SHA256, command)) as package:
         for name in PYODIDE_FILES:
             file = package.extractfile(f"package/{name}")
             assert file is not None
-            # Some web servers do not know that .mjs is JavaScript, and then browsers refuse the file.
+            # Some servers send the wrong MIME type for .mjs, and browsers then reject the file.
             files[f"pyodide/{name}".replace(".mjs", ".js")] = file.read()
     return files
 
@@ -129,7 +129,7 @@ def msgspec_wheel() -> Path:
 
 
 def build_python_archive(wheel: Path) -> bytes:
-    """Return ``lab.zip``: the wheel, which is a zip file, with the files of this repository added."""
+    """Build ``lab.zip`` by appending this repository's files to the wheel, which is itself a zip archive."""
     content = io.BytesIO(wheel.read_bytes())
     with zipfile.ZipFile(content, "a", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
         for path in sorted(path for pattern in PYTHON_FILES for path in ROOT.glob(pattern)):
@@ -139,11 +139,11 @@ def build_python_archive(wheel: Path) -> bytes:
 
 
 def read_page_files() -> dict[str, bytes]:
-    """Return the lab's page, and the files that it shares with the dashboard."""
+    """Return the lab's static assets, including those shared with the dashboard."""
     own = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
     files = {path.name: path.read_bytes() for path in own}
     files["dashboard/elements.js"] = (DASHBOARD / "elements.js").read_bytes()
-    # The colours are the first paragraph of the style sheet.
+    # The palette is the stylesheet's first block.
     files["dashboard/colours.css"] = (DASHBOARD / "style.css").read_bytes().partition(b"\n\n")[0]
     return files
 
@@ -156,7 +156,7 @@ def licences(wheel: Path) -> bytes:
 
 
 def build(folder: Path) -> None:
-    """Write the lab into a folder that is new, is empty, or has an earlier build."""
+    """Build the lab in `directory`, which must be missing, empty or an earlier build."""
     if folder.exists() and any(folder.iterdir()) and not (folder / "lab.zip").exists():
         fail(f"{folder} has other files, which the lab could overwrite", "a new or empty directory")
     pyodide = pyodide_files()
@@ -170,19 +170,19 @@ def build(folder: Path) -> None:
 
 
 class Handler(SimpleHTTPRequestHandler):
-    """A handler for static files that logs only errors."""
+    """Static file handler that logs only errors."""
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
         pass
 
     def end_headers(self) -> None:
-        # Otherwise a browser could mix the files of two builds.
+        # Keep the browser from mixing files from different builds.
         self.send_header("Cache-Control", "no-cache")
         super().end_headers()
 
 
 def serve(folder: Path, port: int) -> None:
-    """Serve a folder on the loopback address."""
+    """Serve a directory on the loopback address."""
     try:
         server = ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=str(folder)))
     except (OSError, OverflowError) as error:

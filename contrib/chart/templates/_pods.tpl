@@ -1,16 +1,16 @@
-{{/* The labels of the pods with one role. The argument is a list of the root context and the role. */}}
+{{/* Pod labels for a role. Takes a list: the root context and the role. */}}
 {{- define "raft.labels" -}}
 app.kubernetes.io/name: raft-scheduler
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* What the pods of members and workers have in common. */}}
+{{/* Pod spec shared by members and workers. */}}
 {{- define "raft.pod" -}}
 terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-# Otherwise raftd would be process 1, which ignores SIGTERM until it has started, and must collect ended processes.
+# As PID 1, raftd would ignore SIGTERM during startup and would have to reap orphaned processes.
 shareProcessNamespace: true
-# Otherwise a Service with the name raftd would set variables that raftd takes for its settings.
+# A Service named raftd would inject RAFTD_* variables, which raftd reads as settings.
 enableServiceLinks: false
 automountServiceAccountToken: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -23,7 +23,7 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* What their containers have in common. */}}
+{{/* Container spec shared by members and workers. */}}
 {{- define "raft.container" -}}
 name: raftd
 image: {{ required "name the image that you have built from contrib/Dockerfile: --set image=IMAGE" .Values.image | quote }}
@@ -34,9 +34,8 @@ ports:
   - {name: clients, containerPort: 7411}
   - {name: nodes, containerPort: 7412}
   - {name: metrics, containerPort: 7413}
-# The gRPC probe of Kubernetes cannot use encrypted ports, and a TCP probe succeeds even if the process hangs. So the
-# probes read the metrics. A node serves them when it has started, and the first start waits for all members. So the
-# start has no time limit.
+# The probes use /metrics: gRPC probes do not support TLS, and a TCP probe succeeds even if the process hangs.
+# Startup has no time limit, because metrics are served only after bootstrap, which waits for all members.
 startupProbe:
   httpGet: {path: /metrics, port: metrics}
   periodSeconds: 2

@@ -4,7 +4,7 @@ metadata:
   name: {{ .Release.Name }}
 spec:
   clusterIP: None
-  # No member becomes ready before it has found the others by their names.
+  # Members must resolve each other's names before they can become ready.
   publishNotReadyAddresses: true
   selector: {{- include "raft.labels" (list . "member") | nindent 4 }}
   ports:
@@ -27,7 +27,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.members.replicas }}
-  # The first start waits until all members are up.
+  # Bootstrap waits until all members are up.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "raft.labels" (list . "member") | nindent 6 }}
@@ -50,12 +50,12 @@ spec:
             - sh
             - -ec
             - |
-              # Once the member has data, it keeps its own file: `cluster renew-key` writes the new keys into it.
+              # Never overwrite an initialized member's join file: `cluster renew-key` updates it.
               if [ ! -e /mnt/data/node/identity.json ]; then
                 install -m 600 "/mnt/join/$(hostname).join" /mnt/data/member.join
                 sync /mnt/data/member.join
               fi
-              # Kubernetes may give the group access to all files of a volume when it mounts it.
+              # Kubernetes may add group permissions to every file when it mounts the volume.
               chmod 600 /mnt/data/member.join
               exec raftd run --join-file /mnt/data/member.join --data-dir /mnt/data/node --metrics 0.0.0.0:7413 "$@"
             - raftd

@@ -1,9 +1,9 @@
-"""``snakemake --executor raft``: runs each job of a workflow as a task.
+"""Snakemake executor plugin (``snakemake --executor raft``) that runs each workflow job as a task.
 
-Snakemake imports all plug-ins at each start, also in each job. So this module imports the SDK only when it is used.
+Snakemake imports every plugin on startup, including inside each job, so the SDK is loaded lazily.
 """
 
-# ruff: noqa: G004  # Snakemake's logger does not insert arguments
+# ruff: noqa: G004  # Snakemake's logger does not interpolate arguments
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
     from raftctl import Submission, Task
 
 CHECK_EVERY_S = 0.5
-SUBMIT_TIMEOUT_S = 120.0  # how long the cluster may be without a leader when a job is submitted
+SUBMIT_TIMEOUT_S = 120.0  # how long a submission waits for a leader
 
 common_settings = CommonSettings(
     non_local_exec=True,
     implies_no_shared_fs=False,
     job_deploy_sources=False,
     auto_deploy_default_storage_provider=False,
-    pass_envvar_declarations_to_cmd=False,  # they can be secrets, and other users see command lines
+    pass_envvar_declarations_to_cmd=False,  # they may be secrets, and command lines are public
 )
 
 
 class Executor(RemoteExecutor):
-    """Submits jobs in Snakemake's main thread, and asks for their states in its second thread."""
+    """Submits jobs from Snakemake's main thread and polls them from its status thread."""
 
     def __post_init__(self) -> None:
-        # Snakemake's own list is empty during each check, so Ctrl-C would then cancel nothing.
+        # Snakemake empties its list of active jobs during each poll, so Ctrl-C at that moment would cancel nothing.
         self._unfinished: set[str] = set()
         self._unanswered: Submission | None = None
         self._explained: set[tuple[object, ...]] = set()
@@ -52,7 +52,7 @@ class Executor(RemoteExecutor):
             raise WorkflowError(_text_of(error)) from None
 
     def run_job(self, job: JobExecutorInterface) -> None:
-        """Submit a job. If the cluster refuses it, the job fails."""
+        """Submit a job. A rejected submission fails the job."""
         self._unanswered = self._submission_of(job)
         try:
             [accepted] = self._client.submit_many([self._unanswered], SUBMIT_TIMEOUT_S)
@@ -70,7 +70,7 @@ class Executor(RemoteExecutor):
         self.report_job_submission(SubmittedJobInfo(job, external_jobid=accepted.task_id))
 
     def _task_name(self, job: JobExecutorInterface) -> str:
-        """Return the rule name, with a prefix if raftctl reserves it, as it does ``all`` and ``t1``."""
+        """Return the rule name, prefixed if it is a reserved task name such as ``all`` or ``t1``."""
         try:
             self._client.with_options(name=job.name)
         except raftctl.InvalidRequest:
@@ -82,7 +82,7 @@ class Executor(RemoteExecutor):
         return raftctl.Submission(
             "shell",
             ("sh", "-s"),
-            # The command is long and contains the values of --config. As an argument, it would be in `task list`.
+            # Pass the command on stdin to keep it out of `task list`: it is long and contains --config values.
             payload=self.format_job_exec(job).encode(),
             env=self.envvars(),
             cwd=str(self.workflow.workdir_init),
@@ -95,7 +95,7 @@ class Executor(RemoteExecutor):
         )
 
     async def check_active_jobs(self, active_jobs: list[SubmittedJobInfo]) -> AsyncIterator[SubmittedJobInfo]:
-        """Report the jobs that have ended, and yield the others."""
+        """Report finished jobs and yield those still active."""
         if not active_jobs:
             return  # Snakemake starts this thread before it calls __post_init__
         tasks = self._read([info.external_jobid for info in active_jobs])
@@ -104,11 +104,11 @@ class Executor(RemoteExecutor):
                 yield info
 
     async def sleep(self) -> None:
-        """Wait until the next check. Snakemake's default of 10 seconds is for schedulers whose answers cost more."""
+        """Wait for the next poll. Snakemake's 10-second default suits schedulers with more expensive queries."""
         await asyncio.sleep(CHECK_EVERY_S)
 
     def _read(self, task_ids: list[str]) -> dict[str, Task] | None:
-        """Return the tasks by id, or None if the cluster does not answer. The tasks continue in that case."""
+        """Return the tasks by id, or None if the cluster is unreachable (the tasks keep running)."""
         try:
             tasks = {task.task_id: task for task in self._client.tasks(task_ids=task_ids)}
             for task in tasks.values():
@@ -122,7 +122,7 @@ class Executor(RemoteExecutor):
         return tasks
 
     def _warn_if_stuck(self, task: Task) -> None:
-        """Warn if no node can run a task. Ask only once for all jobs of a rule that need the same."""
+        """Warn if no node can run a task. Checks once per rule and resource request."""
         needs = (task.name, task.slots, repr(task.needs))
         if task.state != "pending" or needs in self._explained:
             return
@@ -134,7 +134,7 @@ class Executor(RemoteExecutor):
             )
 
     def _report_end(self, info: SubmittedJobInfo, task: Task | None) -> bool:
-        """Tell Snakemake if the task of a job has ended, and return whether it has."""
+        """Report the job's outcome if its task has finished, and return whether it has."""
         if task is not None and not task.state.terminal:
             return False
         task_id = info.external_jobid
@@ -150,10 +150,10 @@ class Executor(RemoteExecutor):
         return True
 
     def cancel_jobs(self, active_jobs: list[SubmittedJobInfo]) -> None:
-        """Cancel all tasks of this workflow that have not ended."""
+        """Cancel this workflow's unfinished tasks."""
         try:
             if self._unanswered is not None:
-                # The cluster may have accepted it. The same request id returns the same task.
+                # It may have been accepted. Resubmitting with the same request id returns the same task.
                 [accepted] = self._client.submit_many([self._unanswered])
                 if not isinstance(accepted, Exception):
                     self._unfinished.add(accepted.task_id)
@@ -165,7 +165,7 @@ class Executor(RemoteExecutor):
             )
 
     def shutdown(self) -> None:
-        """End the second thread, and close the client."""
+        """Stop the status thread and close the client."""
         super().shutdown()
         self._client.close()
 

@@ -1,1 +1,1 @@
-"""The measurements of ``scripts/bench``."""
+"""Benchmarks run by ``scripts/bench``."""

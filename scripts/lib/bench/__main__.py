@@ -1,4 +1,4 @@
-"""The arguments of ``scripts/bench``."""
+"""Command-line interface of ``scripts/bench``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MEASUREMENTS = {
 
 
 def main() -> None:
-    """Run the measurements that are named."""
+    """Run the selected benchmarks in a temporary state directory."""
     names = "\n".join(f"  {name:<12} {one.__doc__}" for name, one in MEASUREMENTS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
@@ -34,14 +34,14 @@ def main() -> None:
         "`scripts/bench peers` compares the project with other systems, and writes docs/performance.md.\n"
         "`raftctl bench` measures a cluster that is already running.",
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks to run")
     if sys.argv[1:2] == ["peers"]:
         peers.main(sys.argv[2:])
         return
     asked = parser.parse_args()
     unknown = [name for name in asked.names if name not in MEASUREMENTS]
     if unknown:
-        parser.error(f"no measurement is called {unknown[0]}")
+        parser.error(f"unknown benchmark: {unknown[0]}")
     with tempfile.TemporaryDirectory(prefix="bench") as home:
         os.environ["XDG_STATE_HOME"] = home
         for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:

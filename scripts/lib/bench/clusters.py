@@ -1,7 +1,6 @@
-"""Measurements that start, kill or fill a local cluster, so ``raftctl bench`` cannot make them on a cluster in use.
+"""Benchmarks that need a disposable local cluster, and so cannot be part of ``raftctl bench``.
 
-Each prints lines with a figure, and how many runs it comes from. The figures are medians and ranges, never a best run.
-The first line of a measurement's docstring is also its help text.
+Results are medians and ranges with their sample size, never a best run. Each benchmark's docstring is its help text.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ FRAME = ("--width", "400", "--height", "225", "--tiles", "8x8", "--samples", "25
 
 
 def raftctl(*words: str) -> str:
-    """Run a command, and return what it prints. If it fails, the benchmark ends with its error."""
+    """Run raftctl and return its stdout. Exit with its error message if it fails."""
     ran = subprocess.run((RAFTCTL, *words), capture_output=True, text=True, check=False)
     if ran.returncode:
         sys.exit(f"raftctl {' '.join(words)}: exit {ran.returncode}\n{ran.stderr}")
@@ -44,7 +43,7 @@ def raftctl(*words: str) -> str:
 
 @contextmanager
 def cluster(nodes: int) -> Iterator[None]:
-    """Start a cluster for one measurement."""
+    """Run a local cluster for the duration of the block."""
     raftctl("cluster", "up", "-n", str(nodes), "-q")
     try:
         yield
@@ -53,30 +52,30 @@ def cluster(nodes: int) -> Iterator[None]:
 
 
 def figure(name: str, value: str, how: str) -> None:
-    """Print one line of the result."""
+    """Print one row of the results table."""
     print(f"{name:<46} {value:<34} {how}", flush=True)
 
 
 def spread(values: list[float], unit: str) -> str:
-    """Return a text with the median and the range of these values."""
+    """Format values as ``median unit (min to max)``."""
     return f"{statistics.median(values):.1f} {unit} ({min(values):.1f} to {max(values):.1f})"
 
 
 def seconds(action: Callable[[], object]) -> float:
-    """Return how long an action takes."""
+    """Run `action` and return its wall-clock time in seconds."""
     began_s = time.monotonic()
     action()
     return time.monotonic() - began_s
 
 
 def start() -> None:
-    """How long `cluster up -n 5` and `submit noop` take."""
+    """Latency of `cluster up -n 5` and `submit noop`."""
     times, submits = [], []
     for _ in range(5):
         times.append(seconds(lambda: raftctl("cluster", "up", "-n", "5", "-q")))
         submits += [1000 * seconds(lambda: raftctl("submit", "noop")) for _ in range(2)]
         raftctl("cluster", "down", "--purge", "-q")
-    figure("cluster up -n 5", spread(times, "s"), "5 runs of the command, with the start of Python")
+    figure("cluster up -n 5", spread(times, "s"), "5 runs, including interpreter startup")
     figure("raftctl submit noop", spread(submits, "ms"), "10 runs, the same")
 
 
@@ -100,7 +99,7 @@ def idle() -> None:
     """CPU time and memory of idle nodes."""
     with cluster(5):
         pids = [node["pid"] for node in json.loads(raftctl("node", "list", "-o", "json"))]
-        time.sleep(IDLE_S)  # until the work after the start is done
+        time.sleep(IDLE_S)  # let startup activity settle
         before_ms = {pid: cpu_ms([pid]) for pid in pids}
         time.sleep(IDLE_S)
         percents = [(cpu_ms([pid]) - before_ms[pid]) / IDLE_S / 10 for pid in pids]
@@ -110,7 +109,7 @@ def idle() -> None:
 
 
 def growth() -> None:
-    """Memory and log of a node after 200,000 entries."""
+    """Memory use and log size after 200,000 entries."""
     with tempfile.TemporaryDirectory() as scratch:
         listen = f"127.0.0.1:{find_free_ports(1)[0]}"
         child = (sys.executable, "-m", "scripts.lib.bench.growth", f"{scratch}/data", listen, str(ENTRIES))
@@ -119,12 +118,12 @@ def growth() -> None:
         sys.exit(f"growth: exit {ran.returncode}\n{ran.stderr}")
     before, most, after, took_s, first_index, last_index, log_mib = json.loads(ran.stdout)
     how = f"1 node, {last_index} entries in {took_s:.0f} s"
-    figure("memory: at the start, at most, at the end", f"{before:.0f}, {most:.0f}, {after:.0f} MiB", how)
-    figure("size of the log on the disk", f"{log_mib:.0f} MiB", f"entries {first_index} to {last_index}")
+    figure("memory: initial, peak, final", f"{before:.0f}, {most:.0f}, {after:.0f} MiB", how)
+    figure("log size on disk", f"{log_mib:.0f} MiB", f"entries {first_index} to {last_index}")
 
 
 def render() -> None:
-    """How long a picture takes on five nodes, and without a cluster."""
+    """Render time on five nodes versus without a cluster."""
     cores = os.cpu_count() or 1
     with tempfile.TemporaryDirectory() as scratch:
         with cluster(5):
@@ -140,24 +139,24 @@ def render() -> None:
     figure(
         "the same without a cluster",
         f"{alone_s:.1f} s",
-        f"{cores} frames at once, one process each, / {cores}",
+        f"{cores} concurrent frames, one process each, / {cores}",
     )
     figure("speed of the cluster, relative to that", f"{alone_s / on_cluster_s:.2f}", "1 run of each")
     figure(
-        "CPU time for a tile: rendering, nodes, client",
+        "CPU time per tile: rendering, nodes, client",
         ", ".join(f"{used_ms / TILES:.0f}" for used_ms in (alone_ms, nodes_ms, client_ms)) + " ms",
-        "nodes: the 5 processes of raftd, without their slots",
+        "nodes: the 5 raftd processes, excluding slots",
     )
 
 
 def children_cpu_ms() -> float:
-    """Return the CPU time of the child processes that have ended."""
+    """Return the CPU time of child processes that have exited."""
     times = os.times()
     return 1000 * (times.children_user + times.children_system)
 
 
 def render_alone(scratch: Path, frames: int) -> None:
-    """Render this many frames at the same time, each in one process, so that as many cores are busy as in a cluster."""
+    """Render frames concurrently, one process each, to load as many cores as the cluster does."""
     reference = (sys.executable, "-m", "raftd.tasks.render", *FRAME, "--out")
     renderers = [subprocess.Popen((*reference, f"{scratch}/{number}.tiles")) for number in range(frames)]
     exit_codes = [renderer.wait() for renderer in renderers]

@@ -1,7 +1,7 @@
-"""A client of etcd that costs almost no CPU time: it can only send puts.
+"""Minimal, put-only etcd client with negligible CPU overhead.
 
-A client with the gRPC library for Python needs more CPU time than the three nodes of etcd together. The benchmark would
-then measure the client. This client speaks only as much HTTP/2 (RFC 9113) as a put needs.
+A grpcio client uses more CPU than all three etcd members together and would be the bottleneck. This one implements just
+enough HTTP/2 (RFC 9113) for the Put RPC.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ KEY = b"scripts/bench"
 
 
 class Refused(Exception):
-    """etcd refused the put, or the connection was lost."""
+    """etcd rejected the put, or the connection was lost."""
 
 
 class EtcdClient:
-    """One connection to one node. Create it with `connect`."""
+    """Connection to one etcd member. Create it with `connect`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
         self._stream = 1
         self._waiting: dict[int, asyncio.Future[None]] = {}
-        self._answered: set[int] = set()  # streams that have got a message, so the put has succeeded
+        self._answered: set[int] = set()  # streams that received a response message
         self._lost = False
         settings = struct.pack(">HI", 4, _WINDOW_BYTES)  # 4 is SETTINGS_INITIAL_WINDOW_SIZE
         window = struct.pack(">I", _WINDOW_BYTES)
@@ -40,11 +40,11 @@ class EtcdClient:
 
     @classmethod
     async def connect(cls, port: int) -> Self:
-        """Connect to a node on this machine."""
+        """Connect to a member on the loopback address."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     def put(self, value: bytes) -> asyncio.Future[None]:
-        """Send a put of at most 127 bytes. The future ends when etcd has acknowledged it, or fails with `Refused`."""
+        """Send a put of at most 127 bytes. The future resolves on acknowledgement or fails with `PutError`."""
         stream, self._stream = self._stream, self._stream + 2
         future = asyncio.get_running_loop().create_future()
         if self._lost:
@@ -87,7 +87,7 @@ class EtcdClient:
             if stream in self._answered:
                 future.set_result(None)
             else:
-                future.set_exception(Refused("etcd answered with an error"))
+                future.set_exception(Refused("etcd returned an error"))
             self._answered.discard(stream)
         elif kind in (_SETTINGS, _PING) and not flags & _ACK:
             self._writer.write(_frame(kind, _ACK, 0, b"" if kind == _SETTINGS else body))
@@ -103,7 +103,7 @@ def _header(name: bytes, value: bytes) -> bytes:
 
 
 def _field(number: int, value: bytes) -> bytes:
-    """Encode a protobuf field whose value is a byte string."""
+    """Encode a length-delimited protobuf field."""
     return bytes([number << 3 | 2, len(value)]) + value
 
 

@@ -1,7 +1,8 @@
-"""A single node that writes log entries as fast as its disk takes them: ``python -m scripts.lib.bench.growth DIR PORT N``.
+"""Drives a single node's log at full speed, as a subprocess of the ``growth`` benchmark::
 
-`clusters.growth` runs this in a process of its own. It prints the memory of the process in MiB (at the start, at most,
-at the end), the seconds that it took, the first and last index of the log, and the size of the log in MiB.
+    python -m scripts.lib.bench.growth DIRECTORY ADDRESS ENTRIES
+
+Prints a JSON list: initial, peak and final memory (MiB), elapsed seconds, first and last log index, and log size (MiB).
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ AT_ONCE = 2_000
 
 
 def _end(error: BaseException) -> NoReturn:
-    raise SystemExit(f"the node ended: {error}")
+    raise SystemExit(f"the node failed: {error}")
 
 
 async def main(directory: Path, listen: str, entries: int) -> None:
-    """Write this many entries, and print the figures that the module docstring lists."""
-    proposals.MAX_CLIENT_COMMANDS = 1  # each command is a log entry of its own
+    """Append `entries` log entries and print the results."""
+    proposals.MAX_CLIENT_COMMANDS = 1  # disable batching: one entry per command
     (joined,) = join_file.prepare("growth", [listen], allow=())
     config = NodeConfig(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
     join_file.write(config.join_file, joined, replace=True)
@@ -43,7 +44,7 @@ async def main(directory: Path, listen: str, entries: int) -> None:
         await server.member.node.leader_changed()
     pid = os.getpid()
     began_s, first, most = time.monotonic(), memory_mib(pid), 0.0
-    command = [Cancel(task_id=10**9)]  # there is no such task: the state stays empty
+    command = [Cancel(task_id=10**9)]  # a nonexistent task, so the state stays empty
     while (last := server.member.node.status().last_index) < entries:
         await asyncio.gather(*(server.member.node.propose(command, timeout=60) for _ in range(AT_ONCE)))
         most = max(most, memory_mib(pid))

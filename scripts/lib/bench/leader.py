@@ -1,6 +1,6 @@
-"""What one leader can serve: many workers, many watchers, many classes of tasks, and a long queue.
+"""Leader scalability benchmarks: many workers, watchers and task classes, and a long queue.
 
-The members run no tasks. The workers are simulated (``workers``).
+Members run no tasks, and workers are simulated (see `workers`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ WARM_UP_S = 4.0
 MEASURE_S = 12.0
 ANSWER_S = 60.0
 STORED = Submission("noop", delay_ms=3_600_000)
-"""A task that is only stored: it would start in an hour."""
+"""Delayed by an hour, so it is committed but never runs."""
 
 
 @contextmanager
@@ -44,7 +44,7 @@ def members(count: int = 3) -> Iterator[None]:
 
 @asynccontextmanager
 async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncIterator[None]:
-    """Run simulated workers during the block, which begins when all of them have registered."""
+    """Run simulated workers for the duration of the block, which is entered once all have registered."""
     with tempfile.TemporaryDirectory() as scratch:
         invite = (RAFTCTL, "cluster", "invite", "farm", "--role", "worker", "-q")
         await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
@@ -69,13 +69,13 @@ async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncItera
 
 
 async def leader_of(client: AsyncClient) -> tuple[int, int]:
-    """Return the process id of the leader, and its term."""
+    """Return the leader's pid and term."""
     status = await client.status()
     return (await client.admin.node_info(status.leader or "")).pid, status.term
 
 
 async def submit_times_ms(client: AsyncClient, duration_s: float, pause_s: float = 0.0) -> list[float]:
-    """Submit one task after the other, and return how long each answer took."""
+    """Submit tasks sequentially and return the latencies in milliseconds."""
     times_ms: list[float] = []
     until_s = time.monotonic() + duration_s
     while (began_s := time.monotonic()) < until_s:
@@ -86,11 +86,11 @@ async def submit_times_ms(client: AsyncClient, duration_s: float, pause_s: float
 
 
 def _times(times_ms: list[float]) -> str:
-    return f"{median(times_ms):.1f} ms (p90 {percentile(times_ms, 90):.0f}, most {max(times_ms):.0f})"
+    return f"{median(times_ms):.1f} ms (p90 {percentile(times_ms, 90):.0f}, max {max(times_ms):.0f})"
 
 
 def run_array(count: int, task_s: float = 0.0) -> None:
-    """Let this many workers run a large array, while another client submits five tasks a second."""
+    """Run a large job array on `count` workers while another client submits five tasks per second."""
 
     async def measure() -> None:
         async with AsyncClient(timeout_s=ANSWER_S) as client, attached(client, count, task_s):
@@ -105,36 +105,36 @@ def run_array(count: int, task_s: float = 0.0) -> None:
         lost = sum(node.health != "up" for node in status.nodes)
         figure(
             f"{count:,} workers with {SLOTS} slots, tasks of {task_s:g} s",
-            f"{ended / took_s:,.0f} tasks a second",
+            f"{ended / took_s:,.0f} tasks per second",
             f"{status.term - term} elections, {lost} nodes lost; the leader uses "
-            f"{used_ms / took_s / 10:.0f} % of a core, {used_ms / max(ended, 1):.2f} ms for a task",
+            f"{used_ms / took_s / 10:.0f} % of a core, {used_ms / max(ended, 1):.2f} ms per task",
         )
-        figure("  `submit` of another client meanwhile", _times(times_ms), f"{len(times_ms)} calls")
+        figure("  concurrent `submit` latency", _times(times_ms), f"{len(times_ms)} calls")
 
     with members():
         asyncio.run(measure())
 
 
 def workers() -> None:
-    """Tasks of 0 s a second with 10 and 200 simulated workers, and `submit` beside them."""
+    """No-op task throughput and `submit` latency with 10 and 200 simulated workers."""
     run_array(10)
     run_array(200)
 
 
 def thousand() -> None:
-    """The same with 1,000 simulated workers, for tasks of 0 s and of 10 s."""
+    """Like `workers`, with 1,000 workers and tasks of 0 s and 10 s."""
     run_array(1_000)
     run_array(1_000, 10.0)
 
 
 async def _beside(client: AsyncClient, what: str, alone_ms: list[float]) -> None:
     times_ms = await submit_times_ms(client, MEASURE_S / 2)
-    how = f"{median(times_ms) / median(alone_ms):.2f} times as long as without ({median(alone_ms):.1f} ms)"
+    how = f"{median(times_ms) / median(alone_ms):.2f} times the baseline ({median(alone_ms):.1f} ms)"
     figure(f"a commit {what}", _times(times_ms), how)
 
 
 def watchers(count: int = 100) -> None:
-    """A commit while 100 clients watch everything."""
+    """Commit latency while 100 clients watch all changes."""
 
     async def measure() -> None:
         async with AsyncClient() as client:
@@ -157,9 +157,9 @@ def watchers(count: int = 100) -> None:
 
 
 def watch(address: str, count: int) -> None:
-    """Read all changes on this many connections. Print a line when they are open.
+    """Consume `count` Watch streams, each on its own connection. Print a line once all are open.
 
-    The messages are only parsed. On one machine, the work of 100 SDKs would take the CPU time of the members.
+    Messages are parsed and discarded: 100 full SDK clients on this machine would starve the members of CPU.
     """
 
     async def one(opened: asyncio.Barrier) -> None:
@@ -179,7 +179,7 @@ def watch(address: str, count: int) -> None:
 
 
 def labels(count: int = 10_000) -> None:
-    """A commit while 10,000 tasks wait that each require another label."""
+    """Commit latency with 10,000 pending tasks that each require a different label."""
 
     async def measure() -> None:
         async with AsyncClient(timeout_s=ANSWER_S) as client, attached(client, 10, 0.0):
@@ -188,14 +188,14 @@ def labels(count: int = 10_000) -> None:
                 Submission("noop", require={"rack": str(number)}, owner="eve") for number in range(count)
             ]
             refused = sum(isinstance(answer, Exception) for answer in await client.submit_many(tasks))
-            await _beside(client, f"beside {count - refused:,} different labels", alone_ms)
+            await _beside(client, f"with {count - refused:,} different labels", alone_ms)
 
     with members():
         asyncio.run(measure())
 
 
 def restart(arrays: int = 99) -> None:
-    """From the start of a member with 990,000 pending tasks to the first commit."""
+    """Time from restart to first commit for a member with 990,000 pending tasks."""
 
     async def fill() -> None:
         async with AsyncClient(timeout_s=ANSWER_S) as client:

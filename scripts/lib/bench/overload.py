@@ -1,4 +1,4 @@
-"""Sends more submissions than a cluster can accept. Prints how many it accepts and refuses, and how fast it answers."""
+"""Overload benchmark: goodput, rejections and latency when submissions exceed the cluster's capacity."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ from scripts.lib.bench.clusters import cluster, figure, raftctl
 
 CALLERS = 128
 IN_FLIGHT = 4
-"""How many unanswered submissions each caller has while the peak rate is measured."""
+"""Outstanding submissions per caller while measuring peak throughput."""
 
 PEAK_S = 10.0
 OVERLOAD_S = 60.0
 WINDOW_S = 5.0
 STEP_S = 0.01
 ANSWER_S = 30.0
-"""How long to wait for the last answers."""
+"""How long to wait for outstanding responses."""
 
 DELAY_MS = 3_600_000
-"""The tasks are only stored: they would start in an hour."""
+"""Tasks are delayed by an hour, so they are committed but never run."""
 
 
 @dataclass
 class Answers:
-    """The answers that the callers got.
+    """Response statistics for one or more callers.
 
     Attributes:
-        accepted: for each accepted submission, when the answer came, and after how many milliseconds.
-        refused: how many submissions were refused, by the code of the error.
-        refused_ms: for each refused submission, after how many milliseconds the answer came.
+        accepted: (response time in monotonic seconds, latency in ms) for each accepted submission.
+        rejected: rejection counts by error code.
+        rejected_ms: latency of each rejected submission.
     """
 
     accepted: list[tuple[float, float]] = field(default_factory=list)
@@ -51,18 +51,18 @@ class Answers:
 
 
 class Caller:
-    """One client, which sends single tasks over a stream of its own."""
+    """Load generator that submits single tasks over its own Run stream."""
 
     def __init__(self) -> None:
         self.answers = Answers()
         self.waiting: dict[int, float] = {}
-        """Request number -> planned time of sending, for the submissions that are not answered yet."""
+        """Scheduled send time of each outstanding submission, by sequence number."""
         self.is_idle = asyncio.Event()
         self._numbers = itertools.count(1)
         self._unsent: asyncio.Queue[pb.RunRequest] = asyncio.Queue()
         self._works: list[asyncio.Task[None]] = []
         self._repeat_until_s = 0.0
-        """Until this time, the caller sends the next submission as soon as one is answered."""
+        """Until this time, each response triggers the next submission (closed loop)."""
 
     async def connect(self, router: Router, address: str) -> None:
         """Open the stream."""
@@ -76,7 +76,7 @@ class Caller:
             work.cancel()
 
     def send(self, due_s: float) -> None:
-        """Send a submission. `due_s` is when it should have been sent; this program may be late."""
+        """Send a submission. Latency counts from its scheduled time `due_s`, even if the generator is behind."""
         number = next(self._numbers)
         task = pb.Submission(request_id=new_request_id(), kind="noop", delay_ms=DELAY_MS, request_age_ms=0)
         self.waiting[number] = due_s
@@ -84,7 +84,7 @@ class Caller:
         self._unsent.put_nowait(pb.RunRequest(number=number, submit=pb.SubmitRequest(submissions=[task])))
 
     def repeat_until(self, end_s: float) -> None:
-        """Send some submissions at once. Until ``end_s``, send another submission after each answer."""
+        """Keep `IN_FLIGHT` submissions outstanding until `end_s`."""
         self._repeat_until_s = end_s
         for _ in range(IN_FLIGHT):
             self.send(time.monotonic())
@@ -114,7 +114,7 @@ class Caller:
 
 
 async def _wait(callers: Sequence[Caller]) -> None:
-    """Wait until all submissions are answered, for at most `ANSWER_S`."""
+    """Wait up to `DRAIN_TIMEOUT_S` for all outstanding responses."""
     with suppress(TimeoutError):
         async with asyncio.timeout(ANSWER_S):
             for caller in callers:
@@ -122,7 +122,7 @@ async def _wait(callers: Sequence[Caller]) -> None:
 
 
 async def _send_at_rate(callers: Sequence[Caller], per_s: float, duration_s: float) -> None:
-    """Send submissions at a fixed rate, whether or not earlier ones are answered."""
+    """Submit at a fixed rate without waiting for responses (open loop)."""
     turns = itertools.cycle(callers)
     began_s = time.monotonic()
     sent = 0
@@ -134,7 +134,7 @@ async def _send_at_rate(callers: Sequence[Caller], per_s: float, duration_s: flo
 
 
 def _take(callers: Sequence[Caller]) -> Answers:
-    """Return the answers of all callers, and forget them."""
+    """Merge and reset the callers' statistics."""
     found = Answers()
     for caller in callers:
         found.accepted += caller.answers.accepted
@@ -145,7 +145,7 @@ def _take(callers: Sequence[Caller]) -> Answers:
 
 
 async def _measure_peak(callers: Sequence[Caller]) -> float:
-    """Return how many submissions a second the cluster accepts if each caller waits for answers."""
+    """Return the closed-loop throughput in accepted submissions per second."""
     end_s = time.monotonic() + PEAK_S
     for caller in callers:
         caller.repeat_until(end_s)
@@ -155,12 +155,13 @@ async def _measure_peak(callers: Sequence[Caller]) -> float:
 
 
 async def _measure(overload_s: float) -> tuple[float, float, list[float], Answers, int]:
-    """Measure the peak rate, then send twice as much, then measure the peak rate again.
+    """Measure peak throughput, offer twice that load, then measure the peak again.
 
-    The second peak rate shows whether the speed of the machine has changed meanwhile.
+    The second peak reveals whether the machine's speed drifted during the run.
 
     Returns:
-        Both peak rates, the rates under overload, the answers, and how many submissions were never answered.
+        Both peaks, the goodput per window under overload, the response statistics, and the number of submissions that
+            received no response.
     """
     router = Router(find_endpoints())
     status = _status()
@@ -190,7 +191,7 @@ def _status() -> dict[str, Any]:
 
 
 def overload() -> None:
-    """What happens if clients submit twice as many tasks as a cluster can accept, for a minute."""
+    """Goodput and latency during one minute at twice the cluster's capacity."""
     with cluster(3):
         before = _status()["term"]
         peak, later_peak, rates, answers, lost = asyncio.run(_measure(OVERLOAD_S))
@@ -208,10 +209,10 @@ def overload() -> None:
         f"every {WINDOW_S:.0f} s, for {OVERLOAD_S:.0f} s",
     )
     times_ms = [took_ms for _, took_ms in answers.accepted]
-    figure("time until the answer: p50, p99, maximum", _times(times_ms), f"{len(times_ms)} accepted")
+    figure("latency: p50, p99, maximum", _times(times_ms), f"{len(times_ms)} accepted")
     refusals = ", ".join(f"{count} {code}" for code, count in answers.refused.most_common()) or "none"
-    figure("refusals", refusals, _times(answers.refused_ms))
-    figure("changes of the leader, unanswered submissions", f"{changes}, {lost}", "the same run")
+    figure("rejections", refusals, _times(answers.refused_ms))
+    figure("leader changes, missing responses", f"{changes}, {lost}", "the same run")
 
 
 def _times(times_ms: list[float]) -> str:

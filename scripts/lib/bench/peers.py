@@ -1,7 +1,7 @@
-"""``scripts/bench peers``: measure this project and other systems in turn, and write docs/performance.md.
+"""``scripts/bench peers``: compares this project with other systems and updates docs/performance.md.
 
-Each system gets an environment of its own, and runs only while it is measured. The rounds are interleaved, so that a
-slow minute of the machine does not hit one system alone.
+Each system has its own environment and runs only while it is measured. Rounds are interleaved so that a temporary
+slowdown of the machine does not penalize a single system.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ ROUNDS = 3
 DURATION_S = 1.0
 TIMEOUT_S = 900.0
 MARK = "RAFT_BENCH"
-"""An environment variable that all processes of a measured system inherit. `marked` finds the processes by it."""
+"""Environment variable inherited by all processes of the system under test, used to find them for cleanup."""
 FSYNCS = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """What must be installed before a system can be measured.
+    """Installation requirements of a system.
 
     Attributes:
-        packages: from PyPI, in an environment of its own; none for systems that run with this project's Python.
-        programs: on PATH.
-        conda: the package of conda-forge that contains the programs.
+        packages: PyPI packages for a dedicated virtual environment. If empty, the project's interpreter is used.
+        programs: executables required on PATH.
+        conda: the conda-forge package that provides them.
     """
 
     packages: tuple[str, ...] = ()
@@ -76,12 +76,13 @@ PEERS = {
 
 @dataclass(frozen=True, slots=True)
 class Runner:
-    """How a system is measured.
+    """Interpreter and environment for benchmarking a system.
 
     Attributes:
-        system: its name in `PEERS`.
-        python: the Python of its environment.
-        path, python_path: the environment variables PATH and PYTHONPATH.
+        system: key in `PEERS`.
+        python: path of the interpreter.
+        path: value of PATH.
+        python_path: value of PYTHONPATH.
     """
 
     system: str
@@ -91,7 +92,7 @@ class Runner:
 
 
 def runner_of(code: str, directory: Path) -> Runner:
-    """Return the runner for another version of this project: a checkout or a git revision. Ends if there is none."""
+    """Return a runner for another checkout or git revision of this project. Exit if it does not exist."""
     try:
         packages = packages_of(code, directory / BEFORE)
     except subprocess.CalledProcessError:
@@ -113,17 +114,17 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         nargs="+",
         choices=[*report.METRICS, "baselines"],
         default=list(report.METRICS),
-        help="only these figures; baselines stands for all in the table with that name",
+        help="metrics to measure; `baselines` selects those in the Baselines table",
     )
     add("--before", metavar="CODE", help="also measure this checkout or git revision of the project")
     add("--rounds", type=int, default=ROUNDS, metavar="N", help=f"default: {ROUNDS}")
-    add("--seconds", type=float, default=DURATION_S, help=f"least time for a figure; default: {DURATION_S:g}")
-    add("--scale", type=float, default=1.0, help="a factor for the size of the files; default: 1")
-    add("--environments", type=Path, metavar="DIR", help="keep what is installed in DIR, and use it again")
+    add("--seconds", type=float, default=DURATION_S, help=f"minimum per metric; default: {DURATION_S:g}")
+    add("--scale", type=float, default=1.0, help="file size multiplier; default: 1")
+    add("--environments", type=Path, metavar="DIR", help="cache the installed systems in DIR")
     asked = parser.parse_args(arguments)
     unknown = [name for name in asked.names if name not in PEERS]
     if unknown:
-        parser.error(f"no system is called {unknown[0]}")
+        parser.error(f"unknown system: {unknown[0]}")
     if min(asked.rounds, asked.seconds, asked.scale) <= 0:
         parser.error("--rounds, --seconds and --scale must be greater than 0")
     if "baselines" in asked.only:
@@ -134,7 +135,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Read the options, and compare the systems. Exit with code 1 if a measurement has failed."""
+    """Run the comparison. Exit with status 1 if a measurement fails."""
     asked = _parse(arguments)
     with tempfile.TemporaryDirectory(prefix="bench-peers-") as temporary:
         environments = Environments((asked.environments or Path(temporary)).absolute())
@@ -163,10 +164,10 @@ def tell(text: str) -> None:
 
 
 class Environments:
-    """Virtual environments and programs below one directory.
+    """Installs virtual environments and programs under one directory.
 
     Attributes:
-        path: the PATH that contains the programs.
+        path: PATH, extended with the installed programs.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -174,15 +175,12 @@ class Environments:
         self.path = f"{os.environ['PATH']}:{directory / 'programs' / 'bin'}"
 
     def prepare(self, name: str) -> Path | None:
-        """Install what a system needs, and return the path of its Python.
-
-        If something cannot be installed, print a message and return None.
-        """
+        """Install a system's requirements and return its interpreter, or log the failure and return None."""
         peer = PEERS[name]
         missing = [program for program in peer.programs if shutil.which(program, path=self.path) is None]
         if missing and not self._install_programs(peer.conda):
             tell(
-                f"{name} is left out: {' and '.join(missing)} not found on PATH, and no micromamba to install it"
+                f"skipping {name}: {' and '.join(missing)} not found on PATH, and no micromamba to install it"
             )
             return None
         if not peer.packages:
@@ -209,7 +207,7 @@ class Environments:
         venv.create(directory, clear=True, with_pip=True)
         pip = (str(python), "-m", "pip", "install", "-qq", "--disable-pip-version-check", *packages)
         if subprocess.run(pip, check=False).returncode:
-            tell(f"{name} is left out: pip could not install {' '.join(packages)}")
+            tell(f"skipping {name}: pip could not install {' '.join(packages)}")
             return None
         complete.touch()
         return python
@@ -221,13 +219,13 @@ class Environments:
 def compare(
     runners: dict[str, Runner], rounds: int, duration_s: float, wanted: Sequence[str], scale: float = 1.0
 ) -> report.Comparison:
-    """Measure all systems in turn. A round in which a system fails has no figures for it."""
+    """Measure all systems in interleaved rounds. A failed round yields an empty result."""
     machine = describe_machine()
     if scale != 1:
         machine["Scale"] = f"the files have {scale:g} GB, not 1 GB"
     figures: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
     for number in range(rounds):
-        # Change the direction, so that no system is always first. Neighbours stay close together in time.
+        # Alternate the order so that no system always runs first, while neighbours stay close in time.
         for name in reversed(runners) if number % 2 else runners:
             began_s = time.monotonic()
             found = measure(runners[name], duration_s, wanted, scale)
@@ -240,7 +238,7 @@ def compare(
 
 
 def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: float) -> dict[str, Any]:
-    """Measure a system once, and end all processes that it leaves. Return its figures; none if it failed."""
+    """Run one round for a system and kill any leftover processes. Return an empty dict on failure."""
     with tempfile.TemporaryDirectory(prefix="bench-") as home, marked() as mark:
         environment = {
             **{key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))},
@@ -273,7 +271,7 @@ def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: flo
 
 @contextmanager
 def marked() -> Iterator[str]:
-    """Yield a random value for the environment variable `MARK`. In the end, stop all processes that have this value."""
+    """Yield a unique value for `MARKER_VARIABLE`. On exit, terminate every process that carries it."""
     mark = uuid.uuid4().hex
     try:
         yield mark
@@ -286,7 +284,7 @@ def marked() -> Iterator[str]:
 
 
 def describe_machine() -> dict[str, str]:
-    """Return the properties of this machine that the figures depend on, for the report."""
+    """Describe the hardware and software for the report."""
     model = next(
         (line.partition(":")[2].strip() for line in _lines("/proc/cpuinfo") if line.startswith("model name")),
         platform.machine(),
@@ -309,14 +307,11 @@ def _lines(path: str) -> list[str]:
 
 
 def fsync_times_ms() -> list[float]:
-    """Write blocks to a temporary file, and return how long each block took with its fdatasync.
-
-    The compared systems store their data in the same directory for temporary files.
-    """
+    """Return write + fdatasync latencies in the temporary directory, where the systems store their data."""
     times_ms = []
     block = b"x" * 4096
     with tempfile.TemporaryFile(buffering=0) as file:
-        # Fill the file in advance, as databases do. The measured writes then change no metadata of the file.
+        # Preallocate, as databases do, so that the timed writes change no file metadata.
         file.write(block * FSYNCS)
         os.fsync(file.fileno())
         file.seek(0)

@@ -1,4 +1,4 @@
-"""Short programs through ``raftctl pool slurm``, and as an array of Slurm. Slurm runs in namespaces of its own."""
+"""Compares ``raftctl pool slurm`` with a Slurm job array for short programs. Slurm runs in private namespaces."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ LIMIT_S = 3600.0
 
 
 def pool(programs: int = 2_000) -> None:
-    """Programs of 0 s through a pool of four allocations, and as an array of Slurm."""
+    """No-op programs on a pool of four allocations versus a Slurm job array."""
     if os.getuid() or not shutil.which("slurmctld"):
         figure(
-            "a pool in Slurm", "left out", "this needs root and Slurm, which `scripts/nightly slurm` installs"
+            "a pool in Slurm", "skipped", "requires root and Slurm, which `scripts/nightly slurm` installs"
         )
         return
     with tempfile.TemporaryDirectory() as scratch, network("c1", directory=Path(scratch)) as hosts:
@@ -29,7 +29,7 @@ def pool(programs: int = 2_000) -> None:
             return host.run(f"set -e; {settings}; {line}", timeout_s=LIMIT_S)
 
         def through_array() -> None:
-            # `sbatch --wait` would ask less and less often, and so add up to 32 s.
+            # `sbatch --wait` polls with backoff, which would add up to 32 s.
             run(f"sbatch --array=1-{programs} --output=/dev/null --wrap true")
             run('while [ -n "$(squeue -h)" ]; do sleep 0.5; done')
 
@@ -44,11 +44,9 @@ def pool(programs: int = 2_000) -> None:
         run("raftctl cluster wait --for healthy; raftctl cluster invite workers --role worker")
         pool_s = seconds(through_pool)
     figure(
-        f"{programs} programs as an array of Slurm",
+        f"{programs} programs as a Slurm job array",
         f"{array_s:.1f} s",
         "1 run, 16 at a time, default settings",
     )
-    figure(
-        "the same through a pool of 4 allocations", f"{pool_s:.1f} s", "1 run, with the start of the workers"
-    )
-    figure("time of the pool, relative to the array", f"{pool_s / array_s:.3f}", "the goal is at most 0.1")
+    figure("the same through a pool of 4 allocations", f"{pool_s:.1f} s", "1 run, including worker startup")
+    figure("pool time / job array time", f"{pool_s / array_s:.3f}", "the goal is at most 0.1")

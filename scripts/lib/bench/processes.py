@@ -1,4 +1,4 @@
-"""Which processes a process has started, and how much CPU time and memory they use (Linux)."""
+"""Process trees, CPU time and memory use, read from /proc."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ def _fields(pid: int) -> list[str]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the ids of the processes that a process has started, directly or through others."""
+    """Return the pids of all descendants of a process."""
     children: defaultdict[int, list[int]] = defaultdict(list)
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
                 children[int(_fields(int(entry.name))[1])].append(int(entry.name))
-            except OSError:  # the process has ended
+            except OSError:  # the process has exited
                 continue
     found: list[int] = []
     waiting = [pid]
@@ -32,7 +32,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def cpu_ms(pids: Iterable[int]) -> float:
-    """Return how much CPU time these processes have used; those that have ended count as 0."""
+    """Return the total CPU time of these processes, ignoring any that have exited."""
     ticks = 0
     for pid in pids:
         try:
@@ -44,6 +44,6 @@ def cpu_ms(pids: Iterable[int]) -> float:
 
 
 def memory_mib(pid: int) -> float:
-    """Return the memory of a process (PSS): a page that n processes share counts as 1/n of a page."""
+    """Return the proportional set size (PSS), which divides shared pages among the processes that map them."""
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="ascii")
     return next(int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Pss:")) / 1024

@@ -1,6 +1,6 @@
-"""Compares the speed of this checkout with that of the last release. ``scripts/nightly`` runs it.
+"""Performance regression check against the last release, run by ``scripts/nightly speed``.
 
-The budget of ``scripts/test`` counts bytecodes. Only times show the work of C code, of the kernel and of slots.
+It complements the bytecode budget, which cannot see time spent in C code, the kernel or slot processes.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from scripts.lib.bench import peers, report
 RELEASE = "758639bbb644be5a9c54d8daf9e67189e5e264a6"  # version 0.4.0
 ROUNDS = 5
 TOLERANCE = 0.8
-"""A figure may fall to this share of the speed of the release."""
+"""Minimum acceptable speed, as a fraction of the release's."""
 
 METRICS = (*report.CALLS, "programs", "commit_ms", "commits_64", "commits_256", "failover_ms")
-"""The figures that are quick to measure."""
+"""Metrics that are quick to measure."""
 
 
 def find_regressions(found: report.Comparison) -> list[str]:
-    """Return the figures that are too slow in all rounds but one. In a single round, noise can halve any figure."""
+    """Return the metrics that miss `TOLERANCE` in all but at most one round. Noise can halve any single result."""
     return [key for key in METRICS if found.speedups(report.BEFORE, key)[-2] < TOLERANCE]
 
 
 def release() -> None:
-    """Speed relative to the last release; fails if it is clearly lower."""
+    """Speed relative to the last release; fails on a clear regression."""
     with tempfile.TemporaryDirectory(prefix="bench-release-") as temporary:
         runners = {
             report.BEFORE: peers.runner_of(RELEASE, Path(temporary)),

@@ -1,7 +1,4 @@
-"""Writes the results of ``scripts/bench peers`` into docs/performance.md, and draws docs/images/performance.svg.
-
-That command compares the speed of this project with the speed of other systems.
-"""
+"""Renders ``scripts/bench peers`` results into docs/performance.md and docs/images/performance.svg."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from xml.sax.saxutils import escape
 BEGIN, END = "<!-- written by scripts/bench peers: -->", "<!-- end -->"
 
 OURS, BEFORE = "raft-scheduler", "before"
-"""The names of this project, and of another version of it. That one is printed, but is not written to the document."""
+"""System names for this checkout and for the ``--before`` version, which is printed but never published."""
 
 TITLES = {
     BEFORE: "before",
@@ -37,11 +34,11 @@ ROLES = ("leader", "followers", "workers", "system", "client")
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of ``scripts/bench peers``, which measures each system several times, in rounds.
+    """Results of all rounds for all systems.
 
     Attributes:
-        machine: the properties of the machine, such as its processor.
-        figures: for each system, what `rounds` printed in each round; empty if it failed.
+        machine: hardware and software description.
+        results: each system's metrics, one mapping per round. A failed round is empty.
     """
 
     machine: Mapping[str, str]
@@ -50,36 +47,36 @@ class Comparison:
 
     @property
     def is_complete(self) -> bool:
-        """Whether no measurement has failed."""
+        """Whether every measurement succeeded."""
         return all(map(all, self.figures.values()))
 
     def speedups(self, other: str, key: str) -> list[float]:
-        """Return for each round how many times as fast as another system this project was, the worst round first."""
+        """Return this project's speedup over another system in each round, worst first."""
         rounds = zip(self.figures.get(OURS, ()), self.figures[other], strict=False)
         ratios = [ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs]
         return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in ratios)
 
     def values(self, system: str, key: str) -> list[float]:
-        """Return the values that were measured for ``key``, one for each round; empty if the system has none."""
+        """Return a metric's value from each round that measured it."""
         return [one[key] for one in self.figures[system] if key in one]
 
     def systems(self, *keys: str) -> list[str]:
-        """Return the systems that have one of these figures."""
+        """Return the systems that report any of these metrics."""
         return [system for system in self.figures if any(self.values(system, key) for key in keys)]
 
     def cpu_ms(self, system: str, work: str) -> dict[str, float]:
-        """Return the median CPU time of one operation in the processes of each role, such as ``leader``."""
+        """Return the median CPU time per operation by process role, such as ``leader``."""
         found = [one["cpu_ms"][work] for one in self.figures[system] if work in one.get("cpu_ms", ())]
         return {role: median(one[role] for one in found) for role in ROLES if found and role in found[0]}
 
 
 def rate(*values: float) -> str:
-    """Return operations a second: the first value, and the range of the others in parentheses."""
+    """Format a throughput, optionally followed by its range."""
     return _with_range([f"{value:,.0f}" for value in values])
 
 
 def time(*values_ms: float) -> str:
-    """Return times: the first one, and the range of the others in parentheses. Long times are in seconds."""
+    """Format a duration, optionally followed by its range. From 100 ms, the unit is seconds."""
     if values_ms[0] < 100:
         return _with_range([f"{value:.1f}" for value in values_ms], " ms")
     return _with_range([f"{value / 1000:.2f}" for value in values_ms], " s")
@@ -139,11 +136,11 @@ BASELINES = {
     "array": "the speed of the SDK",
     "busy": "the ideal speed",
 }
-"""The figures that are also shown as multiples of a baseline, and the names of the baselines."""
+"""Baseline descriptions for the metrics that are also reported as ratios."""
 
 
 def render_tables(found: Comparison) -> str:
-    """Return the part of the document that is generated."""
+    """Render the generated section of performance.md."""
     lines = []
     for title, columns in TABLES.items():
         if found.systems(*columns):
@@ -159,7 +156,7 @@ def render_tables(found: Comparison) -> str:
 
 
 def ratios(found: Comparison) -> str:
-    """Return a table that says how many times as fast as each other system this project is."""
+    """Render a table of this project's speedup over each other system."""
     keys = [key for key in METRICS if found.systems(key)]
     rows = [
         [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in keys)]
@@ -170,7 +167,7 @@ def ratios(found: Comparison) -> str:
 
 
 def _baselines(found: Comparison) -> Iterator[str]:
-    """Yield a table with the figures of this project as multiples of their baselines."""
+    """Yield a table of this project's results relative to their baselines."""
     systems = [system for system in (BEFORE, OURS) if system in found.figures]
     rows = [
         [METRICS[key][0], baseline, *(_spread(_multiples(found, system, key), _ratio) for system in systems)]
@@ -180,7 +177,7 @@ def _baselines(found: Comparison) -> Iterator[str]:
 
 
 def _multiples(found: Comparison, system: str, key: str) -> list[float]:
-    """Return for each round a figure, divided by its baseline in the same round."""
+    """Return a metric divided by its baseline, round by round."""
     if key == "busy":
         return found.values(system, key)
     other, base = (system, "array_sdk") if key == "array" else ("cp" if key in FILES else "pool", key)
@@ -189,7 +186,7 @@ def _multiples(found: Comparison, system: str, key: str) -> list[float]:
 
 
 def _figures(found: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]) -> Iterator[str]:
-    """Yield a table with the median and the range of each figure."""
+    """Yield a table with each metric's median and range."""
     rows = [
         [TITLES[system], *(_spread(found.values(system, key), show) for key, (_, show) in columns.items())]
         for system in found.systems(*columns)
@@ -217,7 +214,7 @@ def _cpu(found: Comparison) -> Iterator[str]:
 
 
 def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield a Markdown table. Columns whose heads begin with ``>`` are aligned to the right."""
+    """Yield a Markdown table. A ``>`` prefix on a header right-aligns the column."""
     yield f"| {' | '.join(head.removeprefix('>') for head in heads)} |"
     yield f"|{'|'.join('---:' if head.startswith('>') else '---' for head in heads)}|"
     for row in rows:
@@ -225,7 +222,7 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]
 
 
 def write(found: Comparison, docs: Path) -> None:
-    """Replace the generated part of performance.md, and its picture performance.svg."""
+    """Update the generated section of performance.md and the chart."""
     found = replace(found, figures={name: rows for name, rows in found.figures.items() if name != BEFORE})
     page = docs / "performance.md"
     text = page.read_text(encoding="utf-8")
@@ -235,7 +232,7 @@ def write(found: Comparison, docs: Path) -> None:
     (docs / "images" / "performance.svg").write_text(picture(found), encoding="utf-8")
 
 
-# --- the picture -----------------------------------------------------------------------------------------------------
+# --- chart -----------------------------------------------------------------------------------------------------------
 
 PANELS = {
     "map": ("Python calls a second with map and default settings (more is better)", rate),
@@ -254,7 +251,7 @@ FONT = 'font-family="sans-serif" font-size="13"'
 
 
 def picture(found: Comparison) -> str:
-    """Return an SVG with bars for the medians."""
+    """Render the medians as an SVG bar chart."""
     parts, top = [], 10
     for key, (title, show) in PANELS.items():
         values = {system: median(found.values(system, key)) for system in found.systems(key)}

@@ -1,8 +1,8 @@
-"""One round of ``scripts/bench peers`` for one system, in a process with the Python of that system's environment::
+"""Runs one ``scripts/bench peers`` round for one system, under that system's interpreter::
 
-    python -m scripts.lib.bench.rounds SYSTEM SECONDS SCALE MEASUREMENT...
+    python -m scripts.lib.bench.rounds SYSTEM SECONDS SCALE METRIC...
 
-It starts the system on this machine, measures it, stops it, and prints the figures as one line of JSON.
+Starts the system locally, measures it, stops it, and prints the results as one line of JSON.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from scripts.lib.bench.systems import (
 
 if TYPE_CHECKING:
     from raftctl.commands.bench import timing
-else:  # `raftctl` can be an old version here, and all systems must be timed by the same code
+else:  # `raftctl` may be an old version here, but all systems must be timed by the same code
     _spec = importlib.util.spec_from_file_location(
         "timing", Path(__file__).parents[3] / "raftctl/commands/bench/timing.py"
     )
@@ -47,17 +47,17 @@ BATCH_SIZES = (1_000, 10_000)
 KILLS = 3
 ARRAY_COUNT = 1_000
 MOST_GROWTH = 30
-"""A burst has at most this many times as many operations as the one before it."""
+"""Maximum size ratio between consecutive bursts."""
 LEAST_COUNT = 1_500
-"""A burst has at least this many operations for each second that it must last.
+"""Minimum burst size per second of target duration.
 
-Some systems look for results only once a second. A small burst would measure this delay, and not their speed.
+Some systems poll for results once per second. A small burst would measure that delay instead of their throughput.
 """
 
 Burst = Callable[[int], Awaitable[None]]
 
 METRICS: dict[str, type] = {
-    "failover_ms": StoreSystem,  # first, because a killed node would have to load what the others have stored
+    "failover_ms": StoreSystem,  # first, or a restarted node would have to load the other metrics' data
     "silent_ms": StoreSystem,
     "call_ms": CallSystem,
     "submit": CallSystem,
@@ -71,18 +71,18 @@ METRICS: dict[str, type] = {
     "commit_ms": StoreSystem,
     "commits_64": StoreSystem,
     "commits_256": StoreSystem,
-    "values_ms": FunctionSystem,  # from here on last, because the disk can stay busy afterwards
+    "values_ms": FunctionSystem,  # these run last, because they can leave the disk busy
     "shared_ms": FunctionSystem,
     "argument_ms": FunctionSystem,
     "result_ms": FunctionSystem,
     "in_ms": FileSystem,
     "out_ms": FileSystem,
 }
-"""All figures in the order in which they are measured, and which systems have them."""
+"""All metrics in measurement order, each with the interface that a system must implement."""
 
 
 def figures_of(system: type[System], wanted: Collection[str]) -> list[str]:
-    """Return those of the wanted figures that a system has."""
+    """Return the selected metrics that a system supports."""
     return [name for name, kind in METRICS.items() if name in wanted and issubclass(system, kind)]
 
 
@@ -90,11 +90,11 @@ class Round:
     """Measures a running system.
 
     Args:
-        duration_s: each figure without a fixed size comes from work that has taken at least this long.
-        scale: a factor for the size of the files.
+        duration_s: minimum duration of each measurement that has no fixed size.
+        scale: file size multiplier.
 
     Attributes:
-        cpu_ms: for each figure, the CPU time of one operation in the processes of each role, such as ``leader``.
+        cpu_ms: CPU time per operation, by metric and process role (such as ``leader``).
     """
 
     def __init__(self, system: System, duration_s: float, scale: float) -> None:
@@ -104,7 +104,7 @@ class Round:
         self.cpu_ms: dict[str, dict[str, float]] = {}
 
     async def figure(self, name: str) -> float:
-        """Return one of the system's `METRICS`: a time in milliseconds, a share, or operations a second."""
+        """Measure one of `METRICS`: milliseconds, a utilization, or operations per second."""
         system: Any = self._system
         match name:
             case "failover_ms" | "silent_ms":
@@ -118,7 +118,7 @@ class Round:
                 )
             case "array" | "array_sdk":
                 run = system.array_by_command if name == "array" else system.array_by_sdk
-                run(10)  # Python compiles the modules of a new checkout
+                run(10)  # warm up the bytecode cache of a fresh checkout
                 return 1000 * ARRAY_COUNT / work.timed_ms(partial(run, ARRAY_COUNT))
             case "values_ms" | "shared_ms" | "argument_ms" | "result_ms":
                 return work.values_ms(system, name)
@@ -127,7 +127,7 @@ class Round:
         return await self._with_cpu_time(name)
 
     async def _with_cpu_time(self, name: str) -> float:
-        """Return a figure that repeats a tiny operation, and store its CPU time."""
+        """Run a microbenchmark and record its CPU time."""
         system: Any = self._system
         match name:
             case "call_ms":
@@ -146,8 +146,8 @@ class Round:
         return await self._at_once(name, system.store, int(name.removeprefix("commits_")))
 
     async def _rate(self, name: str, burst: Burst, count: int = 100) -> float:
-        """Return the operations a second of the first of several growing bursts that lasts long enough."""
-        await burst(count)  # some systems start their workers only with the first call
+        """Run growing bursts until one lasts long enough, and return its operations per second."""
+        await burst(count)  # warm up: some systems start workers lazily
         count = max(count, math.ceil(LEAST_COUNT * self._duration_s))
         while True:
             count_cpu = await self._cpu_meter(name)
@@ -171,7 +171,7 @@ class Round:
         return rate
 
     async def _cpu_meter(self, name: str) -> Callable[[float], None]:
-        """Return a function that stores the CPU time from now on, divided by a number of operations."""
+        """Start measuring CPU time. The returned callback takes the operation count and records the average."""
         roles = await self._system.processes()
 
         def used_ms() -> dict[str, float]:
@@ -187,7 +187,7 @@ class Round:
 
 
 def _checked(squares: Callable[[range], list[int]]) -> Burst:
-    """Return a burst of calls that fails if results are missing."""
+    """Wrap `squares` in a burst that verifies the results."""
 
     async def burst(count: int) -> None:
         results = squares(range(count))
@@ -198,7 +198,7 @@ def _checked(squares: Callable[[range], list[int]]) -> Burst:
 
 
 async def main(name: str, duration_s: str, scale: str, *wanted: str) -> None:
-    """Measure one system and print its figures."""
+    """Measure one system and print its results."""
     system = SYSTEMS[name]()
     measuring = Round(system, float(duration_s), float(scale))
     await system.start()

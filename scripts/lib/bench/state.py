@@ -1,4 +1,4 @@
-"""What the scheduler's state costs as it grows, measured on one replica in this process, without disk and network."""
+"""Scheduler state scalability, measured on one in-process replica without disk or network."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ AN_ENTRY = 500
 
 
 class Replica:
-    """The scheduler's state on one node. Every change is a log entry, as in a real cluster."""
+    """One node's state machine. Every change goes through a log entry, as in a real cluster."""
 
     def __init__(self, nodes: int, slots: int = 1) -> None:
         self.machine = StateMachine()
@@ -39,7 +39,7 @@ class Replica:
 
     @property
     def now_ms(self) -> int:
-        """The time of the next entry."""
+        """Timestamp of the next entry."""
         return START_MS + self.machine.applied_index
 
     def apply(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
@@ -66,7 +66,7 @@ class Replica:
         return [reply for reply in replies if isinstance(reply, Occupied)]
 
     def end(self, placed: Sequence[Occupied]) -> None:
-        """End these attempts, all with success."""
+        """Finish these attempts successfully."""
         times = (self.now_ms, self.now_ms)
         succeeded = AttemptOutcome.SUCCEEDED
         self.apply(
@@ -75,7 +75,7 @@ class Replica:
 
 
 def placement() -> None:
-    """CPU time to place and end a task, by the length of the queue and the number of nodes."""
+    """CPU time to place and finish a task, by queue length and node count."""
     for nodes in NODES:
         for pending in PENDING:
             replica = Replica(nodes)
@@ -89,11 +89,11 @@ def placement() -> None:
                 done += len(placed)
                 replica.submit(len(placed))
             how = f"{pending:,} pending tasks, {nodes:,} nodes; mean of {done:,} tasks"
-            figure("place and end a task: CPU time", f"{spent_us / done:.0f} us", how)
+            figure("place and finish a task: CPU time", f"{spent_us / done:.0f} us", how)
 
 
 def classes() -> None:
-    """CPU time of one plan if the pending tasks have many sizes, limits or owners."""
+    """CPU time per plan when pending tasks have many distinct sizes, limits or owners."""
     queues = {
         "5,000 sizes": [TaskSpec("noop", needs=new_needs(f"{1_000 + 20 * n}M", 0, {})) for n in range(5_000)],
         "1,000 limits": [TaskSpec("noop", needs=Needs(limits=((f"l{n % 1_000}", 1),))) for n in range(5_000)],
@@ -113,7 +113,7 @@ def classes() -> None:
 
 
 def snapshot() -> None:
-    """The longest time for which a snapshot of 100,000 tasks blocks a node."""
+    """Longest event loop stall while snapshotting 100,000 tasks."""
     replica = Replica(5)
     replica.submit(TASKS)
     longest = []
@@ -134,7 +134,7 @@ def snapshot() -> None:
 
 
 def memory() -> None:
-    """Memory of a pending task."""
+    """Memory per pending task."""
     replica = Replica(5)
     replica.submit(AN_ENTRY)
     gc.collect()

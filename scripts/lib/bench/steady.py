@@ -1,4 +1,4 @@
-"""The memory of members under a small load that goes on for long."""
+"""Soak test: member memory under a light, sustained load."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TASKS_A_SECOND = 15
 
 
 def steady(minutes: int = 45, nodes: int = 3) -> None:
-    """Memory of the members in each minute, with 15 programs a second that print a line (45 minutes)."""
+    """Member memory over 45 minutes, at 15 `echo` tasks per second."""
 
     async def load(pids: list[int]) -> None:
         began_s = time.monotonic()
@@ -30,6 +30,6 @@ def steady(minutes: int = 45, nodes: int = 3) -> None:
                     )
 
     with cluster(nodes):
-        # With the default settings, the records of ended tasks would reach their limit only after two hours.
+        # With default settings, finished tasks would take two hours to reach the retention limit.
         raftctl("settings", "tasks_kept=2000", "request_retention_ms=1m")
         asyncio.run(load([node["pid"] for node in json.loads(raftctl("node", "list", "-o", "json"))]))

@@ -1,7 +1,6 @@
-"""The systems that ``scripts/bench peers`` compares: one class each, with the same few operations.
+"""Adapters that give the systems compared by ``scripts/bench peers`` a common interface.
 
-`rounds` imports this module with the Python of a system's environment. So the top of this file imports only what needs
-no package, and each class imports its own.
+`rounds` imports this module in each system's own environment, so third-party imports must stay inside the adapters.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from scripts.lib.bench import processes
 from scripts.lib.bench.etcd_client import EtcdClient
 
 WORKERS = 3
-"""How many processes run calls in each system: a cluster of three nodes has one slot on each."""
+"""Worker processes per system, matching a three-node cluster with one slot per node."""
 START_TIMEOUT_S = 60.0
 
 
@@ -34,7 +33,7 @@ _numbers = itertools.count()
 
 
 def new_value() -> str:
-    """Return what a commit stores: 100 characters, other ones each time. They are a valid number of seconds."""
+    """Return a unique 100-character commit payload that also parses as a number of seconds."""
     return f"0.{next(_numbers):098d}"
 
 
@@ -44,11 +43,11 @@ def square(number: int) -> int:
 
 
 class System(ABC):
-    """A system that the benchmark runs on this machine. It keeps its files in the current directory."""
+    """A system under test. It runs locally and keeps its files in the current directory."""
 
     @abstractmethod
     async def start(self) -> None:
-        """Start the system, and return when it can be used."""
+        """Start the system and wait until it is ready."""
 
     @abstractmethod
     async def stop(self) -> None:
@@ -59,7 +58,7 @@ class System(ABC):
         """Return the name and version of the system."""
 
     async def processes(self) -> dict[str, list[int]]:
-        """Return the process ids of the system for each role, such as ``leader``. This process is not among them."""
+        """Return the system's pids by role, such as ``leader``, excluding this process."""
         return {"system": processes.descendants(os.getpid())}
 
 
@@ -68,34 +67,34 @@ class MapSystem(System):
 
     @abstractmethod
     def map(self, numbers: range, size: int | None) -> list[int]:
-        """Return `square` of each number, with the system's own way to call a function for many arguments.
+        """Square the numbers with the system's native map.
 
         Args:
-            size: how many calls to send together; None means the default of the system.
+            size: batch size, or None for the system's default.
         """
 
 
 class CallSystem(MapSystem):
-    """A system that also has a future for each call."""
+    """A system that also returns a future per call."""
 
     @abstractmethod
     def submit(self, numbers: range) -> list[int]:
-        """Return `square` of each number. Submit the calls in a loop, and then wait for them."""
+        """Square the numbers by submitting one call each, then gathering the results."""
 
 
 class FunctionSystem(CallSystem):
-    """A system that can call any function, with any value that can be pickled."""
+    """A system that runs arbitrary functions on picklable arguments."""
 
     @abstractmethod
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        """Return the result for each value. Submit the calls in a loop, and then wait for them."""
+        """Submit one call per value, then gather the results."""
 
     @abstractmethod
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        """Return the result for each value, with the system's ``map`` and its default settings."""
+        """Apply `function` using the system's ``map`` with default settings."""
 
     def share(self, value: object) -> object:
-        """Return what to pass to calls that need a large value, as the system's manual advises."""
+        """Prepare a large argument for reuse, as the system's documentation recommends."""
         return value
 
     def submit(self, numbers: range) -> list[int]:
@@ -103,7 +102,7 @@ class FunctionSystem(CallSystem):
 
 
 class ExecutorSystem(FunctionSystem):
-    """A system with the interface of ``concurrent.futures``."""
+    """A system that implements ``concurrent.futures.Executor``."""
 
     _executor: Executor
 
@@ -120,15 +119,15 @@ class ExecutorSystem(FunctionSystem):
 
 
 class FileSystem(System):
-    """A system that moves files, and has them on a disk afterwards."""
+    """A system that transfers files and stores them durably."""
 
     @abstractmethod
     def send_file(self, path: Path) -> int:
-        """Bring a file to a program. Return how many bytes have arrived."""
+        """Stage a program's input file and return the number of bytes received."""
 
     @abstractmethod
     def fetch_file(self, path: Path) -> int:
-        """Fetch a file as the result of a program. Return how many bytes have arrived."""
+        """Download a program's output file and return the number of bytes received."""
 
 
 class ProgramSystem(System):
@@ -136,21 +135,22 @@ class ProgramSystem(System):
 
     @abstractmethod
     async def run_programs(self, count: int) -> None:
-        """Run the program ``true`` this many times, and wait until all have ended."""
+        """Run ``true`` `count` times and wait for completion."""
 
 
 class StoreSystem(System):
-    """Three nodes that acknowledge a command when it is on the disks of two."""
+    """A three-node replicated store that acknowledges a write once it is durable on two."""
 
     @abstractmethod
     async def store(self) -> None:
-        """Store a `new_value`; return when it is acknowledged."""
+        """Write a `new_value` and wait for the acknowledgement."""
 
     @abstractmethod
     async def fail_leader(self, how: signal.Signals) -> float:
-        """Send SIGKILL or SIGSTOP to the leader. When another node leads, start it again.
+        """Send SIGKILL or SIGSTOP to the leader, and restart it after the failover.
 
-        Return how many milliseconds after the signal the next command was acknowledged.
+        Returns:
+            Milliseconds from the signal to the next acknowledged write.
         """
 
 
@@ -167,7 +167,7 @@ sys.exit(job.succeeded != job.total)
 
 
 class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
-    """This project. The class uses only commands and the SDK, so that it can measure old versions, too."""
+    """This project. Uses only the public CLI and SDK, so it also works with old releases."""
 
     async def start(self) -> None:
         import raftctl
@@ -205,11 +205,11 @@ class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
             raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")
 
     def array_by_command(self, count: int) -> None:
-        """Run ``true`` this many times with the command line."""
+        """Run a job array of `count` no-op programs through the CLI."""
         _raftctl("run", "--array", f"1-{count}", "true")
 
     def array_by_sdk(self, count: int) -> None:
-        """Run ``true`` this many times with the SDK. Start a new Python for it, as the command line does."""
+        """Run the same array through the SDK, in a new interpreter so that startup costs are comparable."""
         subprocess.run((sys.executable, "-c", _ARRAY_PROGRAM, str(count)), check=True)
 
     def send_file(self, path: Path) -> int:
@@ -220,7 +220,7 @@ class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
         return Path("fetched").stat().st_size
 
     async def store(self) -> None:
-        # The task never runs: it would start after an hour.
+        # The one-hour delay keeps the task from running.
         await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay_ms=3_600_000))
 
     async def fail_leader(self, how: signal.Signals) -> float:
@@ -280,14 +280,14 @@ class Etcd(StoreSystem):
         return f"etcd {_said('etcd', '--version').split()[2]}"
 
     async def _connect(self) -> None:
-        """Wait until all members agree about the leader, and connect to it."""
+        """Wait until all members agree on the leader, and connect to it."""
         endpoints = ",".join(f"127.0.0.1:{port}" for port in self._ports)
         deadline_s = time.monotonic() + START_TIMEOUT_S
         ids: list[int] = []
         leaders: set[int] = set()
         while not (len(ids) == 3 and len(leaders) == 1 and leaders <= set(ids)):
             if time.monotonic() > deadline_s:
-                raise TimeoutError("the members of etcd do not agree about a leader")
+                raise TimeoutError("the etcd members do not agree on a leader")
             await asyncio.sleep(0.1)
             said = _said("etcdctl", "--endpoints", endpoints, "endpoint", "status", "-w", "json")
             rows = [one["Status"] for one in json.loads(said or "[]")]
@@ -324,8 +324,7 @@ class Etcd(StoreSystem):
 async def _first_acknowledged(client: EtcdClient) -> None:
     """Send puts until one is acknowledged.
 
-    While there is no leader, a member loses the puts that it gets, and reports that only after seconds. So send one
-    every 10 ms without waiting for the earlier ones.
+    A leaderless member drops puts and takes seconds to report it, so send one every 10 ms without waiting.
     """
     waiting: set[asyncio.Future[None]] = set()
     while True:
@@ -340,7 +339,7 @@ async def _first_acknowledged(client: EtcdClient) -> None:
 
 
 class Ray(FunctionSystem):
-    """Ray on one machine. Its tasks have no ``map``; its replacement for ``multiprocessing.Pool`` has one."""
+    """Single-machine Ray. Ray tasks have no ``map``, so that comes from its ``multiprocessing.Pool`` replacement."""
 
     async def start(self) -> None:
         import ray
@@ -395,11 +394,11 @@ class Dask(FunctionSystem):
         return f"Dask {version('distributed')}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
-        from dask import bag  # type: ignore[import-not-found]  # only its own environment has it
+        from dask import bag  # type: ignore[import-not-found]  # installed only in Dask's environment
 
         if size is None:
             return self.map_each(square, numbers)
-        # The `batch_size` of `Client.map` still makes a task for each call. A bag makes one for each partition.
+        # `Client.map` creates one task per call even with `batch_size`. A bag creates one per partition.
         return list(bag.from_sequence(numbers, partition_size=size).map(square).compute())
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
@@ -413,7 +412,7 @@ class Dask(FunctionSystem):
 
 
 class Celery(CallSystem):
-    """Celery with Redis, which writes each command to the disk before it answers."""
+    """Celery with a Redis that fsyncs every command before replying."""
 
     fsync = "always"
 
@@ -435,7 +434,7 @@ class Celery(CallSystem):
     def _wait_for_redis(self, path: str) -> None:
         while _said("redis-cli", "-s", path, "ping").strip() != "PONG":
             if self._redis.poll() is not None:
-                raise RuntimeError(f"redis-server ended with exit code {self._redis.returncode}")
+                raise RuntimeError(f"redis-server exited with status {self._redis.returncode}")
             time.sleep(0.05)
 
     async def stop(self) -> None:
@@ -459,13 +458,13 @@ class Celery(CallSystem):
 
 
 class CeleryEverySecond(Celery):
-    """Celery with Redis, which writes to the disk only once a second: a power failure loses the last tasks."""
+    """Celery with a Redis that fsyncs once per second, so a power failure loses the latest tasks."""
 
     fsync = "everysec"
 
 
 class Pool(ExecutorSystem):
-    """``ProcessPoolExecutor`` of the standard library: no network, and nothing survives the program."""
+    """The standard library's ``ProcessPoolExecutor``: no network and no persistence."""
 
     async def start(self) -> None:
         self._executor = ProcessPoolExecutor(WORKERS)
@@ -478,7 +477,7 @@ class Pool(ExecutorSystem):
 
 
 class Joblib(MapSystem):
-    """joblib with its own processes: no network, and nothing survives the program."""
+    """joblib's default process backend: no network and no persistence."""
 
     async def start(self) -> None:
         pass
@@ -490,7 +489,7 @@ class Joblib(MapSystem):
         return f"joblib {version('joblib')}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
-        import joblib  # type: ignore[import-untyped]  # it has no types
+        import joblib  # type: ignore[import-untyped]  # joblib has no type stubs
 
         call = joblib.delayed(square)
         return list(joblib.Parallel(WORKERS, batch_size=size or "auto")(call(one) for one in numbers))
@@ -515,8 +514,8 @@ class HyperQueue(ProgramSystem):
     async def run_programs(self, count: int) -> None:
         from hyperqueue import Job
 
-        # `wait_for_jobs` reports the end up to a second late. So a last task, which runs only if all others have
-        # succeeded, creates a file.
+        # `wait_for_jobs` returns up to a second late. Instead, wait for a sentinel file, created by a final task that
+        # depends on all others.
         job, sign = Job(), f"{os.getcwd()}/ended-{next(_numbers)}"
         job.program(["touch", sign], deps=[job.program(["true"]) for _ in range(count)])
         self._client.submit(job)
@@ -532,7 +531,7 @@ def _wait_for_file(path: str) -> None:
 
 
 class Parallel(ProgramSystem):
-    """GNU parallel: no queue, and nothing survives the program."""
+    """GNU parallel: no queue and no persistence."""
 
     words: tuple[str, ...] = ("parallel", "-j", str(WORKERS), "true {}")
 
@@ -599,7 +598,7 @@ def _start_quietly(command: Sequence[str]) -> subprocess.Popen[bytes]:
 
 
 def _said(*command: str) -> str:
-    """Return what a command printed; empty if it failed."""
+    """Return a command's stdout, ignoring its exit status."""
     return subprocess.run(
         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=False
     ).stdout

@@ -1,6 +1,6 @@
-"""The work of ``scripts/bench peers`` that has large values, files, or calls of a known length.
+"""``scripts/bench peers`` workloads with large values, files or fixed-duration calls.
 
-All data is random and new, because a system may skip what it has already. Creating it in the client is not timed.
+All data is freshly randomized to defeat caching and deduplication. Generating it in the client is not timed.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem
 
 MB = 1_000_000
 CORES = min(WORKERS, os.cpu_count() or 1)
-"""How many cores the workers of a system can keep busy."""
+"""Number of cores that a system's workers can saturate."""
 FIRST_MS, LONGEST_MS = 4.0, 256.0
-"""The lengths of calls at which `find_min_granularity_ms` begins, and at which it gives up."""
+"""Initial and maximum task duration in `find_min_granularity_ms`."""
 
 
 def new_array(size_bytes: int) -> Any:
-    """Return a numpy array that has not existed before. Its random bytes repeat, so that creating it is quick."""
-    import numpy as np  # not all systems have it
+    """Return a unique numpy array. For speed, it repeats one random block."""
+    import numpy as np  # not installed for every system
 
     return np.tile(np.frombuffer(os.urandom(MB), np.uint8), size_bytes // MB)
 
@@ -34,26 +34,26 @@ def size_of(array: Any) -> int:
 
 
 def inverted(array: Any) -> Any:
-    """Return another array of the same size."""
+    """Return a different array of the same size."""
     return ~array
 
 
 def spin(length_ms: float) -> None:
-    """Use this much CPU time."""
+    """Burn CPU time."""
     end_s = time.thread_time() + length_ms / 1000
     while time.thread_time() < end_s:
         pass
 
 
 def worker_pid(pause_s: float) -> int:
-    """Import numpy, keep this worker busy so that the others get calls, too, and return its process id."""
+    """Import numpy, sleep so that other workers receive calls too, and return the pid."""
     new_array(0)
     time.sleep(pause_s)
     return os.getpid()
 
 
 def warm_up(call_all: Callable[..., list[Any]]) -> None:
-    """Wait until each worker has run a call. Some systems start a worker only when calls wait."""
+    """Wait until every worker has run a call. Some systems start workers on demand."""
     pids, deadline_s = set[int](), time.monotonic() + START_TIMEOUT_S
     while len(pids) < WORKERS:
         if time.monotonic() > deadline_s:
@@ -62,7 +62,7 @@ def warm_up(call_all: Callable[..., list[Any]]) -> None:
 
 
 def timed_ms(action: Callable[[], object], expected: object = None) -> float:
-    """Return how long an action takes. Raise RuntimeError if it does not return what is expected."""
+    """Time `action` in milliseconds. Raise RuntimeError unless it returns `expected`."""
     began_s = time.monotonic()
     if (found := action()) != expected:
         raise RuntimeError(f"the result is {found!r:.100}, not {expected!r:.100}")
@@ -70,7 +70,7 @@ def timed_ms(action: Callable[[], object], expected: object = None) -> float:
 
 
 def values_ms(system: FunctionSystem, name: str) -> float:
-    """Return the time for one of the figures with large values."""
+    """Measure one of the large-value metrics."""
     warm_up(system.call_each)
     if name == "argument_ms":
         large = new_array(100 * MB)
@@ -85,7 +85,7 @@ def values_ms(system: FunctionSystem, name: str) -> float:
 
 
 def file_ms(move: Callable[[Path], int], scale: float) -> float:
-    """Return how long it takes to move a new file of `scale` GB. `move` returns how many bytes have arrived."""
+    """Time the transfer of a new file of `scale` GB. `transfer` returns the number of bytes received."""
     path, block, count = Path("large"), os.urandom(MB), math.ceil(1000 * scale)
     with path.open("wb", buffering=0) as file:
         file.writelines([block] * count)
@@ -94,11 +94,11 @@ def file_ms(move: Callable[[Path], int], scale: float) -> float:
 
 
 def busy_share(call_all: Callable[..., list[Any]], ideal_s: float, length_ms: float) -> float:
-    """Return the share of their time that the cores spend in calls of this length.
+    """Return the CPU utilization achieved with calls of `duration_ms`.
 
     Args:
-        call_all: calls a function for each of several arguments.
-        ideal_s: how long all calls would take if the system itself needed no time.
+        call_all: maps a function over a list of arguments.
+        ideal_s: total run time on a system without overhead.
     """
     count = max(4 * WORKERS, round(1000 * ideal_s * CORES / length_ms))
     warm_up(call_all)
@@ -106,10 +106,10 @@ def busy_share(call_all: Callable[..., list[Any]], ideal_s: float, length_ms: fl
 
 
 def find_min_granularity_ms(share_at: Callable[[float], float]) -> float:
-    """Return the length of calls at which `share_at` is a half.
+    """Return the minimum task duration for 50% utilization.
 
-    This is the "minimum effective task granularity" of Slaughter et al., *Task Bench*. Double or halve the length until
-    the share crosses a half, and interpolate between the last two lengths.
+    This is the "minimum effective task granularity" of Slaughter et al., *Task Bench*. The search doubles or halves the
+    duration until utilization crosses 50%, then interpolates between the last two points.
     """
     length_ms, share = FIRST_MS, share_at(FIRST_MS)
     factor = 2.0 if share < 0.5 else 0.5
@@ -118,6 +118,4 @@ def find_min_granularity_ms(share_at: Callable[[float], float]) -> float:
         if (following < 0.5) != (share < 0.5):
             return length_ms * math.pow(factor, (0.5 - share) / (following - share))
         length_ms, share = length_ms * factor, following
-    raise RuntimeError(
-        f"even calls of {LONGEST_MS:g} ms do not keep the cores half busy; try: an idle machine"
-    )
+    raise RuntimeError(f"even calls of {LONGEST_MS:g} ms do not reach 50% utilization; try: an idle machine")

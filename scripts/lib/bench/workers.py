@@ -1,7 +1,9 @@
-"""Many simulated workers in one process: ``python -m scripts.lib.bench.workers JOIN_FILE FIRST COUNT SLOTS TASK_S``.
+"""Simulates many workers in one process::
 
-Each has a certificate, a connection and the Attach loop of a real worker. But its slots start no processes: a task
-only takes TASK_S seconds. All of them share one search for the leader.
+    python -m scripts.lib.bench.workers JOIN_FILE FIRST COUNT SLOTS TASK_S
+
+Each has a real certificate, connection and Attach loop, but its tasks are just timers of TASK_S seconds. The workers
+share one `LeaderDiscovery`.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from raftd.transport.peer_client import PeerClient
 
 
 class Slots:
-    """What the Attach loop needs of a ``SlotCore``. The first attempt in the queue of each slot runs."""
+    """The subset of `SlotCore` that the Attach loop uses. The head of each slot's queue is running."""
 
     is_closed = has_discarded = False
     loop: AttachLoop
@@ -80,30 +82,30 @@ class Slots:
         self.loop.on_ended(ended, len(queue) > self._refill_at[one.slot])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
-        """Give an attempt back if it has not started. One that runs ends soon anyway."""
+        """Retract a prefetched attempt. A running attempt is left to finish, which it soon does."""
         for one in [one for queue in self._queues for one in list(queue)[1:] if one.token == token]:
             self._report(one, AttemptOutcome.WITHDRAWN, 0, 0)
 
     def discard(self, tokens: Collection[FencingToken]) -> None:
-        """Drop attempts without a report."""
+        """Drop attempts without reporting them."""
         for slot, before in enumerate(self._queues):
             queue = self._queues[slot] = deque(one for one in before if one.token not in tokens)
             if queue and queue[0] is not before[0]:
                 self._begin(queue[0])
 
     def tokens(self) -> set[FencingToken]:
-        """Return all attempts that run or wait."""
+        """Return the tokens of all running and queued attempts."""
         return {one.token for queue in self._queues for one in queue}
 
     def nothing(self, *_: Any) -> tuple[()]:
-        """Stand in for the methods about progress, waiting attempts and leases."""
+        """Stub for the progress, prefetch and lease methods."""
         return ()
 
     running = waiting = set_deadline = nothing
 
 
 async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
-    """Let a worker with the name of this directory join."""
+    """Enroll a worker named after `directory` and return its client."""
     cluster_id, path = int(joined.cluster_id, 16), str(directory)
     store_id = create_worker_dir(directory, directory.name, cluster_id)
     await accept_invitation(path, joined)
@@ -114,7 +116,7 @@ async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
 
 
 def new_worker(caller: PeerClient, leaders: LeaderDiscovery, slot_count: int, task_s: float) -> AttachLoop:
-    """Return a worker that is not running yet."""
+    """Build a worker's Attach loop without starting it."""
 
     async def next_incarnation() -> int:
         return slots.loop.incarnation + 1
@@ -143,7 +145,7 @@ async def main(path: Path, first: int, count: int, slot_count: int, task_s: floa
         for caller in callers:
             worker = new_worker(caller, leaders, slot_count, task_s)
             group.create_task(worker.run())
-            while not worker.attached_to:  # noqa:ASYNC110  # one process cannot make all handshakes at once
+            while not worker.attached_to:  # noqa:ASYNC110  # one process cannot handle all handshakes together
                 await asyncio.sleep(0.005)
 
 

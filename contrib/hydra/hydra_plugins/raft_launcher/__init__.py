@@ -1,4 +1,7 @@
-"""``python train.py -m hydra/launcher=raft lr=1,2,3``: runs each job of a sweep as a function call on the cluster."""
+"""Hydra launcher that runs each sweep job as a function call on the cluster.
+
+Usage: ``python train.py -m hydra/launcher=raft lr=1,2,3``
+"""
 
 from __future__ import annotations
 
@@ -23,32 +26,33 @@ from raftctl import RaftdError, Submission
 log = logging.getLogger(__name__)
 
 _NO_OPTIONS = ["kind", "args", "payload", "array", "request_id", "client", "complete_output", "cron", "zone"]
-_NO_OPTIONS += ["stdout", "stderr", "literal_braces"]  # only for programs
+_NO_OPTIONS += ["stdout", "stderr", "literal_braces"]  # these apply only to programs
 OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _NO_OPTIONS}
 
 ConfigStore.instance().store(
     group="hydra/launcher",
     name="raft",
-    # By default, a node that lacks the directory would use a temporary one, and delete what the job has written.
+    # Without an explicit cwd, a node that is missing the directory would use a temporary one and delete the job's
+    # output.
     node={"_target_": f"{__name__}.RaftLauncher", **OPTIONS, "cwd": "."},
     provider="raft",
 )
 
 
 class RaftLauncher(Launcher):
-    """Runs all jobs of a batch at the same time, and waits for them. The options are fields of a `Submission`."""
+    """Runs a batch of jobs concurrently and waits for them. The options are `Submission` fields."""
 
     def __init__(self, **options: Any) -> None:
         self._options = OmegaConf.to_container(OmegaConf.create(options), resolve=True)
 
     def setup(self, *, hydra_context: HydraContext, task_function: TaskFunction, config: DictConfig) -> None:
-        """Remember the program."""
+        """Store the application's context, task function and config."""
         self._context = hydra_context
         self._function = task_function
         self._config = config
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
-        """Run one job for each list of overrides. After Ctrl-C or an error in this process, cancel the jobs."""
+        """Run one job per list of overrides. Ctrl-C or a local error cancels the unfinished jobs."""
         setup_globals()
         configure_log(self._config.hydra.hydra_logging, self._config.hydra.verbose)
         options = _checked(self._options)
@@ -76,7 +80,7 @@ class RaftLauncher(Launcher):
 
 
 def _checked(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options that are set, with the types of `Submission`."""
+    """Validate the options that are set and convert them to `Submission`'s field types."""
     if unknown := options.keys() - OPTIONS.keys():
         raise CompactHydraException(f"hydra.launcher has no option {min(unknown)}\ntry: {', '.join(OPTIONS)}")
     given = {name: value for name, value in options.items() if value is not None}
@@ -89,7 +93,7 @@ def _checked(options: dict[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
-    """Yield a client. Report a missing cluster and invalid options once and without a traceback, not for each job."""
+    """Yield a client. Fail early, without a traceback, if the cluster is unreachable or an option is invalid."""
     try:
         with raftctl.Client() as client:
             client.with_options(**options)
@@ -100,7 +104,7 @@ def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
 
 
 def _run(context: HydraContext, function: TaskFunction, config: DictConfig, state: Any) -> JobReturn:
-    """Run one job. This is called on a node."""
+    """Run one job on a node."""
     Singleton.set_state(state)
     setup_globals()
 
@@ -109,19 +113,19 @@ def _run(context: HydraContext, function: TaskFunction, config: DictConfig, stat
         try:
             return function(values)
         except SystemExit as error:
-            # As an error, sys.exit(0) would end the sweep with code 0, even if later jobs have failed.
+            # If it propagated, sys.exit(0) would exit the sweep with status 0 even if later jobs failed.
             if error.code:
                 raise
             return None
 
     returned = run_job(job, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
-    # Hydra has caught the exception of the job, and this raises it again. Otherwise the task would succeed.
+    # Hydra catches the job's exception. Reading this property re-raises it, so that the task fails.
     _ = returned.return_value
     return returned
 
 
 def _result_of(future: raftctl.Future[JobReturn], config: DictConfig) -> JobReturn:
-    """Wait for a job. If it has failed, return its error as Hydra's own launcher does: the sweeper decides."""
+    """Wait for a job. Like Hydra's basic launcher, return a failure to the sweeper instead of raising it."""
     try:
         return future.result()
     except (Exception, SystemExit) as error:
