@@ -10,18 +10,18 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-REASON = "only saves time"
+JUSTIFICATION = "only saves time"
 
 
-def unexplained(source: str) -> Iterator[int]:
+def find_violations(source: str) -> Iterator[int]:
     """Yield the line numbers that use ``id`` without a justifying comment on or directly above the line."""
     lines = source.splitlines()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Name) and node.id == "id" and isinstance(node.ctx, ast.Load):
-            comments, above = lines[node.lineno - 1].partition("#")[2], node.lineno - 2
-            while above >= 0 and lines[above].lstrip().startswith("#"):
-                comments, above = lines[above] + comments, above - 1
-            if REASON not in re.sub(r"[#\s]+", " ", comments):
+            comments, index = lines[node.lineno - 1].partition("#")[2], node.lineno - 2
+            while index >= 0 and lines[index].lstrip().startswith("#"):
+                comments, index = lines[index] + comments, index - 1
+            if JUSTIFICATION not in re.sub(r"[#\s]+", " ", comments):
                 yield node.lineno
 
 
@@ -29,6 +29,10 @@ if __name__ == "__main__":
     paths = sorted(Path(sys.argv[1]).rglob("*.py"))
     if not paths:
         sys.exit(f"no Python files in {sys.argv[1]}")
-    found = [f"{path}:{line}" for path in paths for line in unexplained(path.read_text(encoding="utf-8"))]
-    if found:
-        sys.exit(f"id() in {', '.join(found)}; compare by value, or say in a comment why it {REASON!r}")
+    violations = [
+        f"{path}:{line}" for path in paths for line in find_violations(path.read_text(encoding="utf-8"))
+    ]
+    if violations:
+        sys.exit(
+            f"id() in {', '.join(violations)}; compare by value, or say in a comment why it {JUSTIFICATION!r}"
+        )

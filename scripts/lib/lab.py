@@ -9,7 +9,7 @@ The output directory contains:
   Python's working directory with ``unpackArchive``.
 - ``sizes.json``: sizes of the large files in bytes, for the progress bar. Content-Length is unusable if the server
   compresses responses.
-- ``licences.txt``
+- ``render_licences.txt``
 """
 
 import argparse
@@ -76,19 +76,19 @@ All other files belong to raft-scheduler, under this licence:
 {{own}}"""
 
 
-def fail(problem: str, advice: str) -> NoReturn:
+def fail(message: str, hint: str) -> NoReturn:
     """Exit with an error message and a hint."""
-    sys.exit(f"error: {problem}\ntry: {advice}")
+    sys.exit(f"error: {message}\ntry: {hint}")
 
 
 def download(name: str, sha256: str, command: list[str]) -> Path:
     """Return the path of a checksum-verified package, running `command` to download it unless it is cached."""
     path = DOWNLOADS / name
 
-    def is_complete() -> bool:
+    def is_cached() -> bool:
         return path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() == sha256
 
-    if is_complete():
+    if is_cached():
         return path
     if not shutil.which(command[0]):
         fail(
@@ -102,12 +102,12 @@ def download(name: str, sha256: str, command: list[str]) -> Path:
         fail(
             f"cannot fetch {name}", "check the network, which only the first build needs, and run this again"
         )
-    if not is_complete():
+    if not is_cached():
         fail(f"{path} does not have the SHA-256 {sha256}", "run this again, or use another package registry")
     return path
 
 
-def pyodide_files() -> dict[str, bytes]:
+def fetch_pyodide() -> dict[str, bytes]:
     """Return the Pyodide files that the browser needs."""
     command = ["npm", "pack", "--loglevel=error", f"pyodide@{PYODIDE}"]
     files = {}
@@ -120,7 +120,7 @@ def pyodide_files() -> dict[str, bytes]:
     return files
 
 
-def msgspec_wheel() -> Path:
+def fetch_msgspec_wheel() -> Path:
     """Return the path of msgspec's wheel for Pyodide."""
     command = [sys.executable, "-m", "pip", "download", "-qq", "--disable-pip-version-check", "--no-deps"]
     command += ["--only-binary=:all:", f"--python-version={PYTHON}", f"--platform={PLATFORM}"]
@@ -140,33 +140,33 @@ def build_python_archive(wheel: Path) -> bytes:
 
 def read_page_files() -> dict[str, bytes]:
     """Return the lab's static assets, including those shared with the dashboard."""
-    own = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
-    files = {path.name: path.read_bytes() for path in own}
+    assets = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
+    files = {path.name: path.read_bytes() for path in assets}
     files["dashboard/elements.js"] = (DASHBOARD / "elements.js").read_bytes()
     # The palette is the stylesheet's first block.
     files["dashboard/colours.css"] = (DASHBOARD / "style.css").read_bytes().partition(b"\n\n")[0]
     return files
 
 
-def licences(wheel: Path) -> bytes:
-    """Return ``licences.txt``."""
+def render_licences(wheel: Path) -> bytes:
+    """Return ``render_licences.txt``."""
     with zipfile.ZipFile(wheel) as archive:
         msgspec = archive.read(f"msgspec-{MSGSPEC}.dist-info/licenses/LICENSE").decode()
     return LICENCES.format(msgspec=msgspec, own=(ROOT / "LICENSE").read_text()).encode()
 
 
-def build(folder: Path) -> None:
+def build(directory: Path) -> None:
     """Build the lab in `directory`, which must be missing, empty or an earlier build."""
-    if folder.exists() and any(folder.iterdir()) and not (folder / "lab.zip").exists():
-        fail(f"{folder} has other files, which the lab could overwrite", "a new or empty directory")
-    pyodide = pyodide_files()
-    wheel = msgspec_wheel()
+    if directory.exists() and any(directory.iterdir()) and not (directory / "lab.zip").exists():
+        fail(f"{directory} has other files, which the lab could overwrite", "a new or empty directory")
+    pyodide = fetch_pyodide()
+    wheel = fetch_msgspec_wheel()
     files = {"lab.zip": build_python_archive(wheel), **pyodide}
     files["sizes.json"] = json.dumps({name: len(content) for name, content in files.items()}).encode()
-    files["licences.txt"] = licences(wheel)
+    files["licences.txt"] = render_licences(wheel)
     for name, content in (files | read_page_files()).items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
 
 
 class Handler(SimpleHTTPRequestHandler):
@@ -181,10 +181,10 @@ class Handler(SimpleHTTPRequestHandler):
         super().end_headers()
 
 
-def serve(folder: Path, port: int) -> None:
+def serve(directory: Path, port: int) -> None:
     """Serve a directory on the loopback address."""
     try:
-        server = ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=str(folder)))
+        server = ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=str(directory)))
     except (OSError, OverflowError) as error:
         fail(f"cannot listen on port {port}: {error}", "scripts/lab --port 0, which chooses a free port")
     with server, suppress(KeyboardInterrupt):
@@ -197,21 +197,21 @@ def main() -> None:
         prog="scripts/lab",
         description="Build the Raft lab, and serve it. The first build needs npm and the network.",
     )
-    choice = parser.add_mutually_exclusive_group()
-    choice.add_argument(
-        "--port", type=int, default=8000, help="the port (default: 8000); 0 chooses a free one"
-    )
-    choice.add_argument("--build", type=Path, metavar="DIR", help="only build the lab, in this directory")
-    asked = parser.parse_args()
-    folder = asked.build or ROOT / "build" / "lab"
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--port", type=int, default=8000, help="the port (default: 8000); 0 chooses a free one")
+    mode.add_argument("--build", type=Path, metavar="DIR", help="only build the lab, in this directory")
+    options = parser.parse_args()
+    directory = options.build or ROOT / "build" / "lab"
     try:
-        build(folder)
+        build(directory)
     except OSError as error:
-        fail(f"cannot build the lab in {folder}: {error}", "--build with a directory that you can write to")
-    if asked.build:
-        print(f"The lab is in {folder}. Copy this folder to any web server.")
+        fail(
+            f"cannot build the lab in {directory}: {error}", "--build with a directory that you can write to"
+        )
+    if options.build:
+        print(f"The lab is in {directory}. Copy this folder to any web server.")
     else:
-        serve(folder, asked.port)
+        serve(directory, options.port)
 
 
 if __name__ == "__main__":

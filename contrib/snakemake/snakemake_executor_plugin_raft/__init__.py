@@ -24,7 +24,7 @@ from raftctl import RaftdError, Unavailable
 if TYPE_CHECKING:
     from raftctl import Submission, Task
 
-CHECK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 SUBMIT_TIMEOUT_S = 120.0  # how long a submission waits for a leader
 
 common_settings = CommonSettings(
@@ -42,30 +42,32 @@ class Executor(RemoteExecutor):
     def __post_init__(self) -> None:
         # Snakemake empties its list of active jobs during each poll, so Ctrl-C at that moment would cancel nothing.
         self._unfinished: set[str] = set()
-        self._unanswered: Submission | None = None
-        self._explained: set[tuple[object, ...]] = set()
-        self._is_cut_off = False
+        self._in_flight: Submission | None = None
+        self._checked_requests: set[tuple[object, ...]] = set()
+        self._is_unreachable = False
         try:
             self._client = raftctl.Client()
             self._client.whoami()
         except RaftdError as error:
-            raise WorkflowError(_text_of(error)) from None
+            raise WorkflowError(_format_error(error)) from None
 
     def run_job(self, job: JobExecutorInterface) -> None:
         """Submit a job. A rejected submission fails the job."""
-        self._unanswered = self._submission_of(job)
+        self._in_flight = self._build_submission(job)
         try:
-            [accepted] = self._client.submit_many([self._unanswered], SUBMIT_TIMEOUT_S)
+            [accepted] = self._client.submit_many([self._in_flight], SUBMIT_TIMEOUT_S)
         except Unavailable as error:
-            raise WorkflowError(_text_of(error)) from None
+            raise WorkflowError(_format_error(error)) from None
         except RaftdError as error:
             accepted = error
         if isinstance(accepted, Exception):
-            self._unanswered = None
-            self.report_job_error(SubmittedJobInfo(job), f"The cluster refused it: {_text_of(accepted)}\n")
+            self._in_flight = None
+            self.report_job_error(
+                SubmittedJobInfo(job), f"The cluster refused it: {_format_error(accepted)}\n"
+            )
             return
         self._unfinished.add(accepted.task_id)
-        self._unanswered = None
+        self._in_flight = None
         self.logger.info(f"Job {job.jobid} is task {accepted.task_id}.")
         self.report_job_submission(SubmittedJobInfo(job, external_jobid=accepted.task_id))
 
@@ -77,7 +79,7 @@ class Executor(RemoteExecutor):
             return f"rule-{job.name}"
         return job.name
 
-    def _submission_of(self, job: JobExecutorInterface) -> Submission:
+    def _build_submission(self, job: JobExecutorInterface) -> Submission:
         memory_mib = job.resources.get("mem_mib")
         return raftctl.Submission(
             "shell",
@@ -98,42 +100,42 @@ class Executor(RemoteExecutor):
         """Report finished jobs and yield those still active."""
         if not active_jobs:
             return  # Snakemake starts this thread before it calls __post_init__
-        tasks = self._read([info.external_jobid for info in active_jobs])
+        tasks = self._fetch_tasks([info.external_jobid for info in active_jobs])
         for info in active_jobs:
-            if tasks is None or not self._report_end(info, tasks.get(info.external_jobid)):
+            if tasks is None or not self._report_if_finished(info, tasks.get(info.external_jobid)):
                 yield info
 
     async def sleep(self) -> None:
         """Wait for the next poll. Snakemake's 10-second default suits schedulers with more expensive queries."""
-        await asyncio.sleep(CHECK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _read(self, task_ids: list[str]) -> dict[str, Task] | None:
+    def _fetch_tasks(self, task_ids: list[str]) -> dict[str, Task] | None:
         """Return the tasks by id, or None if the cluster is unreachable (the tasks keep running)."""
         try:
             tasks = {task.task_id: task for task in self._client.tasks(task_ids=task_ids)}
             for task in tasks.values():
-                self._warn_if_stuck(task)
+                self._warn_if_unschedulable(task)
         except Unavailable as error:
-            if not self._is_cut_off:
-                self.logger.warning(f"Waiting for the cluster: {_text_of(error)}")
-            self._is_cut_off = True
+            if not self._is_unreachable:
+                self.logger.warning(f"Waiting for the cluster: {_format_error(error)}")
+            self._is_unreachable = True
             return None
-        self._is_cut_off = False
+        self._is_unreachable = False
         return tasks
 
-    def _warn_if_stuck(self, task: Task) -> None:
+    def _warn_if_unschedulable(self, task: Task) -> None:
         """Warn if no node can run a task. Checks once per rule and resource request."""
         needs = (task.name, task.slots, repr(task.needs))
-        if task.state != "pending" or needs in self._explained:
+        if task.state != "pending" or needs in self._checked_requests:
             return
-        found = self._client.explain(task.task_id)
-        self._explained.add(needs)
-        if found.task.state == "pending" and not any(node.fits for node in found.nodes):
+        explanation = self._client.explain(task.task_id)
+        self._checked_requests.add(needs)
+        if explanation.task.state == "pending" and not any(node.fits for node in explanation.nodes):
             self.logger.warning(
                 f"No node can run {task.name} now, so it waits.\ntry: raftctl task explain {task.task_id}"
             )
 
-    def _report_end(self, info: SubmittedJobInfo, task: Task | None) -> bool:
+    def _report_if_finished(self, info: SubmittedJobInfo, task: Task | None) -> bool:
         """Report the job's outcome if its task has finished, and return whether it has."""
         if task is not None and not task.state.terminal:
             return False
@@ -152,9 +154,9 @@ class Executor(RemoteExecutor):
     def cancel_jobs(self, active_jobs: list[SubmittedJobInfo]) -> None:
         """Cancel this workflow's unfinished tasks."""
         try:
-            if self._unanswered is not None:
+            if self._in_flight is not None:
                 # It may have been accepted. Resubmitting with the same request id returns the same task.
-                [accepted] = self._client.submit_many([self._unanswered])
+                [accepted] = self._client.submit_many([self._in_flight])
                 if not isinstance(accepted, Exception):
                     self._unfinished.add(accepted.task_id)
             self._client.cancel(*self._unfinished)
@@ -170,5 +172,5 @@ class Executor(RemoteExecutor):
         self._client.close()
 
 
-def _text_of(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     return "\n".join((str(error), *getattr(error, "__notes__", ())))

@@ -9,23 +9,34 @@ import tempfile
 
 from scripts.lib.bench import clusters, leader, overload, peers, pool, release, state, steady
 
-MEASUREMENTS = {
-    one.__name__: one
-    for one in (
-        *(clusters.start, clusters.failover, clusters.idle, clusters.growth, clusters.render),
-        *(state.placement, state.classes, state.snapshot, state.memory),
-        *(leader.workers, leader.thousand, leader.watchers, leader.labels, leader.restart),
-        overload.overload,
-        pool.pool,
-        release.release,
-        steady.steady,
+BENCHMARKS = {
+    benchmark.__name__.removeprefix("bench_"): benchmark
+    for benchmark in (
+        clusters.bench_start,
+        clusters.bench_failover,
+        clusters.bench_idle,
+        clusters.bench_growth,
+        clusters.bench_render,
+        state.bench_placement,
+        state.bench_classes,
+        state.bench_snapshot,
+        state.bench_memory,
+        leader.bench_workers,
+        leader.bench_thousand,
+        leader.bench_watchers,
+        leader.bench_labels,
+        leader.bench_restart,
+        overload.bench_overload,
+        pool.bench_pool,
+        release.bench_release,
+        steady.bench_steady,
     )
 }
 
 
 def main() -> None:
     """Run the selected benchmarks in a temporary state directory."""
-    names = "\n".join(f"  {name:<12} {one.__doc__}" for name, one in MEASUREMENTS.items())
+    names = "\n".join(f"  {name:<12} {benchmark.__doc__}" for name, benchmark in BENCHMARKS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -38,16 +49,16 @@ def main() -> None:
     if sys.argv[1:2] == ["peers"]:
         peers.main(sys.argv[2:])
         return
-    asked = parser.parse_args()
-    unknown = [name for name in asked.names if name not in MEASUREMENTS]
+    options = parser.parse_args()
+    unknown = [name for name in options.names if name not in BENCHMARKS]
     if unknown:
         parser.error(f"unknown benchmark: {unknown[0]}")
     with tempfile.TemporaryDirectory(prefix="bench") as home:
         os.environ["XDG_STATE_HOME"] = home
         for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
             del os.environ[name]
-        for name in asked.names or list(MEASUREMENTS)[:-1]:
-            MEASUREMENTS[name]()
+        for name in options.names or list(BENCHMARKS)[:-1]:
+            BENCHMARKS[name]()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import os
 
 from celery import Celery
 
-from scripts.lib.bench.systems import square
+from scripts.lib.bench.functions import square
 
 app = Celery(broker=os.environ["BENCH_REDIS"], backend=os.environ["BENCH_REDIS"])
 # Late acknowledgement gives at-least-once execution if a worker is killed, matching this project's guarantee.

@@ -18,7 +18,7 @@ _WINDOW_BYTES = 2**30
 KEY = b"scripts/bench"
 
 
-class Refused(Exception):
+class PutError(Exception):
     """etcd rejected the put, or the connection was lost."""
 
 
@@ -28,15 +28,15 @@ class EtcdClient:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._stream = 1
-        self._waiting: dict[int, asyncio.Future[None]] = {}
-        self._answered: set[int] = set()  # streams that received a response message
-        self._lost = False
+        self._next_stream_id = 1
+        self._pending: dict[int, asyncio.Future[None]] = {}
+        self._succeeded: set[int] = set()  # streams that received a response message
+        self._is_disconnected = False
         settings = struct.pack(">HI", 4, _WINDOW_BYTES)  # 4 is SETTINGS_INITIAL_WINDOW_SIZE
         window = struct.pack(">I", _WINDOW_BYTES)
         writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-        writer.write(_frame(_SETTINGS, 0, 0, settings) + _frame(_WINDOW_UPDATE, 0, 0, window))
-        self._reading = asyncio.create_task(self._read())
+        writer.write(_encode_frame(_SETTINGS, 0, 0, settings) + _encode_frame(_WINDOW_UPDATE, 0, 0, window))
+        self._reader_task = asyncio.create_task(self._read_frames())
 
     @classmethod
     async def connect(cls, port: int) -> Self:
@@ -45,16 +45,17 @@ class EtcdClient:
 
     def put(self, value: bytes) -> asyncio.Future[None]:
         """Send a put of at most 127 bytes. The future resolves on acknowledgement or fails with `PutError`."""
-        stream, self._stream = self._stream, self._stream + 2
+        stream_id, self._next_stream_id = self._next_stream_id, self._next_stream_id + 2
         future = asyncio.get_running_loop().create_future()
-        if self._lost:
-            future.set_exception(Refused("the connection is lost"))
+        if self._is_disconnected:
+            future.set_exception(PutError("the connection is lost"))
             return future
-        self._waiting[stream] = future
-        message = _KEY_FIELD + _field(2, value)
+        self._pending[stream_id] = future
+        message = _KEY_FIELD + _encode_field(2, value)
         put = struct.pack(">BI", 0, len(message)) + message
         self._writer.write(
-            _frame(_HEADERS, _END_HEADERS, stream, _REQUEST) + _frame(_DATA, _END_STREAM, stream, put)
+            _encode_frame(_HEADERS, _END_HEADERS, stream_id, _REQUEST)
+            + _encode_frame(_DATA, _END_STREAM, stream_id, put)
         )
         return future
 
@@ -63,55 +64,55 @@ class EtcdClient:
         self._writer.close()
         with contextlib.suppress(OSError):
             await self._writer.wait_closed()
-        await self._reading
+        await self._reader_task
 
-    async def _read(self) -> None:
+    async def _read_frames(self) -> None:
         try:
             while True:
-                head = await self._reader.readexactly(9)
-                body = await self._reader.readexactly(int.from_bytes(head[:3], "big"))
-                self._handle(head[3], head[4], int.from_bytes(head[5:], "big"), body)
+                header = await self._reader.readexactly(9)
+                body = await self._reader.readexactly(int.from_bytes(header[:3], "big"))
+                self._handle_frame(header[3], header[4], int.from_bytes(header[5:], "big"), body)
         except (OSError, asyncio.IncompleteReadError):
-            self._lost = True
-            for future in self._waiting.values():
+            self._is_disconnected = True
+            for future in self._pending.values():
                 if not future.done():
-                    future.set_exception(Refused("the connection is lost"))
+                    future.set_exception(PutError("the connection is lost"))
 
-    def _handle(self, kind: int, flags: int, stream: int, body: bytes) -> None:
-        if kind == _DATA:
-            self._answered.add(stream)
-        elif (kind == _HEADERS and flags & _END_STREAM) or kind == _RST_STREAM:
-            future = self._waiting.pop(stream)
+    def _handle_frame(self, frame_type: int, flags: int, stream_id: int, body: bytes) -> None:
+        if frame_type == _DATA:
+            self._succeeded.add(stream_id)
+        elif (frame_type == _HEADERS and flags & _END_STREAM) or frame_type == _RST_STREAM:
+            future = self._pending.pop(stream_id)
             if future.cancelled():
                 return
-            if stream in self._answered:
+            if stream_id in self._succeeded:
                 future.set_result(None)
             else:
-                future.set_exception(Refused("etcd returned an error"))
-            self._answered.discard(stream)
-        elif kind in (_SETTINGS, _PING) and not flags & _ACK:
-            self._writer.write(_frame(kind, _ACK, 0, b"" if kind == _SETTINGS else body))
+                future.set_exception(PutError("etcd returned an error"))
+            self._succeeded.discard(stream_id)
+        elif frame_type in (_SETTINGS, _PING) and not flags & _ACK:
+            self._writer.write(_encode_frame(frame_type, _ACK, 0, b"" if frame_type == _SETTINGS else body))
 
 
-def _frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
-    return struct.pack(">I", len(body))[1:] + struct.pack(">BBI", kind, flags, stream) + body
+def _encode_frame(frame_type: int, flags: int, stream_id: int, body: bytes) -> bytes:
+    return struct.pack(">I", len(body))[1:] + struct.pack(">BBI", frame_type, flags, stream_id) + body
 
 
-def _header(name: bytes, value: bytes) -> bytes:
+def _encode_header(name: bytes, value: bytes) -> bytes:
     """Encode a header without compression (RFC 7541, 6.2.2)."""
     return b"\0" + bytes([len(name)]) + name + bytes([len(value)]) + value
 
 
-def _field(number: int, value: bytes) -> bytes:
+def _encode_field(field_number: int, value: bytes) -> bytes:
     """Encode a length-delimited protobuf field."""
-    return bytes([number << 3 | 2, len(value)]) + value
+    return bytes([field_number << 3 | 2, len(value)]) + value
 
 
 _REQUEST = (
     b"\x83\x86"  # :method POST, :scheme http
-    + _header(b":path", b"/etcdserverpb.KV/Put")
-    + _header(b":authority", b"localhost")
-    + _header(b"content-type", b"application/grpc")
-    + _header(b"te", b"trailers")
+    + _encode_header(b":path", b"/etcdserverpb.KV/Put")
+    + _encode_header(b":authority", b"localhost")
+    + _encode_header(b"content-type", b"application/grpc")
+    + _encode_header(b"te", b"trailers")
 )
-_KEY_FIELD = _field(1, KEY)
+_KEY_FIELD = _encode_field(1, KEY)

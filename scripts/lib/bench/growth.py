@@ -24,35 +24,47 @@ from raftd.security import join_file
 from raftd.storage.directory import DataDirectory
 from scripts.lib.bench.processes import memory_mib
 
-AT_ONCE = 2_000
+CONCURRENT_PROPOSALS = 2_000
 
 
-def _end(error: BaseException) -> NoReturn:
+def _on_fatal_error(error: BaseException) -> NoReturn:
     raise SystemExit(f"the node failed: {error}")
 
 
 async def main(directory: Path, listen: str, entries: int) -> None:
     """Append `entries` log entries and print the results."""
     proposals.MAX_CLIENT_COMMANDS = 1  # disable batching: one entry per command
-    (joined,) = join_file.prepare("growth", [listen], allow=())
+    (credentials,) = join_file.prepare("growth", [listen], allow=())
     config = NodeConfig(directory, listen=listen, slots=1, join_file=directory.with_suffix(".join"))
-    join_file.write(config.join_file, joined, replace=True)
-    create_bootstrap_dir(directory, joined.name, joined.cluster_id, joined.members, config.segment_bytes)
-    server = MemberServer(config, DataDirectory.open(str(directory)), _end)
+    join_file.write(config.join_file, credentials, replace=True)
+    create_bootstrap_dir(
+        directory, credentials.name, credentials.cluster_id, credentials.members, config.segment_bytes
+    )
+    server = MemberServer(config, DataDirectory.open(str(directory)), _on_fatal_error)
     await server.start()
     while not server.member.node.is_leader:
         await server.member.node.leader_changed()
     pid = os.getpid()
-    began_s, first, most = time.monotonic(), memory_mib(pid), 0.0
+    start_s, initial_mib, peak_mib = time.monotonic(), memory_mib(pid), 0.0
     command = [Cancel(task_id=10**9)]  # a nonexistent task, so the state stays empty
-    while (last := server.member.node.status().last_index) < entries:
-        await asyncio.gather(*(server.member.node.propose(command, timeout=60) for _ in range(AT_ONCE)))
-        most = max(most, memory_mib(pid))
-    took_s = time.monotonic() - began_s
+    while (last_index := server.member.node.status().last_index) < entries:
+        await asyncio.gather(
+            *(server.member.node.propose(command, timeout=60) for _ in range(CONCURRENT_PROPOSALS))
+        )
+        peak_mib = max(peak_mib, memory_mib(pid))
+    elapsed_s = time.monotonic() - start_s
     log_mib = sum(entry.stat().st_size for entry in os.scandir(directory / "log")) / 2**20
     print(
         json.dumps(
-            [first, most, memory_mib(pid), took_s, server.member.node.status().first_index, last, log_mib]
+            [
+                initial_mib,
+                peak_mib,
+                memory_mib(pid),
+                elapsed_s,
+                server.member.node.status().first_index,
+                last_index,
+                log_mib,
+            ]
         )
     )
     await server.stop()

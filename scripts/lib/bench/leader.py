@@ -20,20 +20,20 @@ from raftctl.client.routing.router import Router
 from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from scripts.lib.bench.clusters import RAFTCTL, figure, raftctl, seconds
+from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl, time_action
 from scripts.lib.bench.processes import cpu_ms
 
 SLOTS = 8
-WORKERS_IN_A_PROCESS = 250
+WORKERS_PER_PROCESS = 250
 WARM_UP_S = 4.0
 MEASURE_S = 12.0
-ANSWER_S = 60.0
-STORED = Submission("noop", delay_ms=3_600_000)
+TIMEOUT_S = 60.0
+DELAYED_TASK = Submission("noop", delay_ms=3_600_000)
 """Delayed by an hour, so it is committed but never runs."""
 
 
 @contextmanager
-def members(count: int = 3) -> Iterator[None]:
+def slotless_cluster(count: int = 3) -> Iterator[None]:
     """Start a cluster whose members have no slots."""
     raftctl("cluster", "up", "-n", str(count), "--slots", "0", "-q")
     try:
@@ -43,21 +43,23 @@ def members(count: int = 3) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncIterator[None]:
+async def simulate_workers(client: AsyncClient, count: int, task_s: float) -> AsyncIterator[None]:
     """Run simulated workers for the duration of the block, which is entered once all have registered."""
     with tempfile.TemporaryDirectory() as scratch:
         invite = (RAFTCTL, "cluster", "invite", "farm", "--role", "worker", "-q")
         await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
         program, children = (sys.executable, "-m", "scripts.lib.bench.workers", f"{scratch}/farm.join"), []
         try:
-            for first in range(0, count, WORKERS_IN_A_PROCESS):
-                numbers = first, min(WORKERS_IN_A_PROCESS, count - first), SLOTS, task_s
-                children.append(await asyncio.create_subprocess_exec(*program, *map(str, numbers)))
-            until_s = time.monotonic() + ANSWER_S
-            while (found := sum(node.name.startswith("w") for node in (await client.status()).nodes)) < count:
-                if time.monotonic() > until_s:
+            for first in range(0, count, WORKERS_PER_PROCESS):
+                arguments = first, min(WORKERS_PER_PROCESS, count - first), SLOTS, task_s
+                children.append(await asyncio.create_subprocess_exec(*program, *map(str, arguments)))
+            deadline_s = time.monotonic() + TIMEOUT_S
+            while (
+                worker_count := sum(node.name.startswith("w") for node in (await client.status()).nodes)
+            ) < count:
+                if time.monotonic() > deadline_s:
                     sys.exit(
-                        f"only {found} of {count} simulated workers have registered. Is the machine busy?"
+                        f"only {worker_count} of {count} simulated workers have registered. Is the machine busy?"
                     )
                 await asyncio.sleep(1)
             yield
@@ -68,24 +70,24 @@ async def attached(client: AsyncClient, count: int, task_s: float) -> AsyncItera
                 await child.wait()
 
 
-async def leader_of(client: AsyncClient) -> tuple[int, int]:
+async def find_leader(client: AsyncClient) -> tuple[int, int]:
     """Return the leader's pid and term."""
     status = await client.status()
     return (await client.admin.node_info(status.leader or "")).pid, status.term
 
 
-async def submit_times_ms(client: AsyncClient, duration_s: float, pause_s: float = 0.0) -> list[float]:
+async def time_submits_ms(client: AsyncClient, duration_s: float, pause_s: float = 0.0) -> list[float]:
     """Submit tasks sequentially and return the latencies in milliseconds."""
     times_ms: list[float] = []
-    until_s = time.monotonic() + duration_s
-    while (began_s := time.monotonic()) < until_s:
-        await client.submit(STORED)
-        times_ms.append(1000 * (time.monotonic() - began_s))
+    deadline_s = time.monotonic() + duration_s
+    while (start_s := time.monotonic()) < deadline_s:
+        await client.submit(DELAYED_TASK)
+        times_ms.append(1000 * (time.monotonic() - start_s))
         await asyncio.sleep(pause_s)
     return times_ms
 
 
-def _times(times_ms: list[float]) -> str:
+def _format_latencies(times_ms: list[float]) -> str:
     return f"{median(times_ms):.1f} ms (p90 {percentile(times_ms, 90):.0f}, max {max(times_ms):.0f})"
 
 
@@ -93,52 +95,58 @@ def run_array(count: int, task_s: float = 0.0) -> None:
     """Run a large job array on `count` workers while another client submits five tasks per second."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout_s=ANSWER_S) as client, attached(client, count, task_s):
-            pid, term = await leader_of(client)
+        async with AsyncClient(timeout_s=TIMEOUT_S) as client, simulate_workers(client, count, task_s):
+            pid, term = await find_leader(client)
             job_id = (await client.submit(Submission("noop", array=ArrayRange(1, 900_000)))).job_id or ""
             await asyncio.sleep(WARM_UP_S + task_s)
-            before, began_s, began_ms = (await client.job(job_id)).succeeded, time.monotonic(), cpu_ms([pid])
-            times_ms = await submit_times_ms(client, MEASURE_S, 0.2)
-            ended = (await client.job(job_id)).succeeded - before
-            took_s, used_ms = time.monotonic() - began_s, cpu_ms([pid]) - began_ms
+            initial_count, start_s, start_cpu_ms = (
+                (await client.job(job_id)).succeeded,
+                time.monotonic(),
+                cpu_ms([pid]),
+            )
+            times_ms = await time_submits_ms(client, MEASURE_S, 0.2)
+            task_count = (await client.job(job_id)).succeeded - initial_count
+            elapsed_s, used_ms = time.monotonic() - start_s, cpu_ms([pid]) - start_cpu_ms
             status = await client.status()
-        lost = sum(node.health != "up" for node in status.nodes)
-        figure(
+        lost_count = sum(node.health != "up" for node in status.nodes)
+        print_result(
             f"{count:,} workers with {SLOTS} slots, tasks of {task_s:g} s",
-            f"{ended / took_s:,.0f} tasks per second",
-            f"{status.term - term} elections, {lost} nodes lost; the leader uses "
-            f"{used_ms / took_s / 10:.0f} % of a core, {used_ms / max(ended, 1):.2f} ms per task",
+            f"{task_count / elapsed_s:,.0f} tasks per second",
+            f"{status.term - term} elections, {lost_count} nodes lost; the leader uses "
+            f"{used_ms / elapsed_s / 10:.0f} % of a core, {used_ms / max(task_count, 1):.2f} ms per task",
         )
-        figure("  concurrent `submit` latency", _times(times_ms), f"{len(times_ms)} calls")
+        print_result("  concurrent `submit` latency", _format_latencies(times_ms), f"{len(times_ms)} calls")
 
-    with members():
+    with slotless_cluster():
         asyncio.run(measure())
 
 
-def workers() -> None:
+def bench_workers() -> None:
     """No-op task throughput and `submit` latency with 10 and 200 simulated workers."""
     run_array(10)
     run_array(200)
 
 
-def thousand() -> None:
+def bench_thousand() -> None:
     """Like `workers`, with 1,000 workers and tasks of 0 s and 10 s."""
     run_array(1_000)
     run_array(1_000, 10.0)
 
 
-async def _beside(client: AsyncClient, what: str, alone_ms: list[float]) -> None:
-    times_ms = await submit_times_ms(client, MEASURE_S / 2)
-    how = f"{median(times_ms) / median(alone_ms):.2f} times the baseline ({median(alone_ms):.1f} ms)"
-    figure(f"a commit {what}", _times(times_ms), how)
+async def _compare_latency(client: AsyncClient, scenario: str, baseline_ms: list[float]) -> None:
+    times_ms = await time_submits_ms(client, MEASURE_S / 2)
+    conditions = (
+        f"{median(times_ms) / median(baseline_ms):.2f} times the baseline ({median(baseline_ms):.1f} ms)"
+    )
+    print_result(f"a commit {scenario}", _format_latencies(times_ms), conditions)
 
 
-def watchers(count: int = 100) -> None:
+def bench_watchers(count: int = 100) -> None:
     """Commit latency while 100 clients watch all changes."""
 
     async def measure() -> None:
         async with AsyncClient() as client:
-            alone_ms = await submit_times_ms(client, MEASURE_S / 2)
+            baseline_ms = await time_submits_ms(client, MEASURE_S / 2)
             status = await client.status()
             address = (await client.admin.node_info(status.leader or "")).address
             code = f"from {__name__} import watch; watch({address!r}, {count})"
@@ -147,12 +155,12 @@ def watchers(count: int = 100) -> None:
             try:
                 assert child.stdout is not None
                 await child.stdout.readline()
-                await _beside(client, f"while {count} clients watch everything", alone_ms)
+                await _compare_latency(client, f"while {count} clients watch everything", baseline_ms)
             finally:
                 child.kill()
                 await child.wait()
 
-    with members():
+    with slotless_cluster():
         asyncio.run(measure())
 
 
@@ -162,43 +170,41 @@ def watch(address: str, count: int) -> None:
     Messages are parsed and discarded: 100 full SDK clients on this machine would starve the members of CPU.
     """
 
-    async def one(opened: asyncio.Barrier) -> None:
+    async def consume_stream(barrier: asyncio.Barrier) -> None:
         router = Router(find_endpoints())
         call = router.stubs(address).scheduler.Watch(pb.WatchRequest(), metadata=router.metadata)
         await call.read()
-        if await opened.wait() == 0:
+        if await barrier.wait() == 0:
             print(flush=True)
         while await call.read():
             pass
 
-    async def everybody() -> None:
-        opened = asyncio.Barrier(count)
-        await asyncio.gather(*(one(opened) for _ in range(count)))
+    async def consume_all() -> None:
+        barrier = asyncio.Barrier(count)
+        await asyncio.gather(*(consume_stream(barrier) for _ in range(count)))
 
-    asyncio.run(everybody())
+    asyncio.run(consume_all())
 
 
-def labels(count: int = 10_000) -> None:
+def bench_labels(count: int = 10_000) -> None:
     """Commit latency with 10,000 pending tasks that each require a different label."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout_s=ANSWER_S) as client, attached(client, 10, 0.0):
-            alone_ms = await submit_times_ms(client, MEASURE_S / 2)
-            tasks = [
-                Submission("noop", require={"rack": str(number)}, owner="eve") for number in range(count)
-            ]
-            refused = sum(isinstance(answer, Exception) for answer in await client.submit_many(tasks))
-            await _beside(client, f"with {count - refused:,} different labels", alone_ms)
+        async with AsyncClient(timeout_s=TIMEOUT_S) as client, simulate_workers(client, 10, 0.0):
+            baseline_ms = await time_submits_ms(client, MEASURE_S / 2)
+            tasks = [Submission("noop", require={"rack": str(rack)}, owner="eve") for rack in range(count)]
+            rejected_count = sum(isinstance(reply, Exception) for reply in await client.submit_many(tasks))
+            await _compare_latency(client, f"with {count - rejected_count:,} different labels", baseline_ms)
 
-    with members():
+    with slotless_cluster():
         asyncio.run(measure())
 
 
-def restart(arrays: int = 99) -> None:
+def bench_restart(arrays: int = 99) -> None:
     """Time from restart to first commit for a member with 990,000 pending tasks."""
 
     async def fill() -> None:
-        async with AsyncClient(timeout_s=ANSWER_S) as client:
+        async with AsyncClient(timeout_s=TIMEOUT_S) as client:
             for _ in range(arrays):
                 await client.submit(Submission("noop", array=ArrayRange(1, 10_000)))
 
@@ -206,13 +212,17 @@ def restart(arrays: int = 99) -> None:
         raftctl("node", "start", "n1", "--timeout", "5m", "-q")
         raftctl("submit", "noop", "--timeout", "5m")
 
-    def kill_and_start(how: str) -> None:
+    def kill_and_start(conditions: str) -> None:
         raftctl("kill", "n1", "-q")
-        took_s = seconds(start)
+        elapsed_s = time_action(start)
         used_s = cpu_ms([json.loads(raftctl("node", "list", "-o", "json"))[0]["pid"]]) / 1000
-        figure(f"restart with {arrays * 10_000:,} pending tasks", f"{took_s:.1f} s, CPU {used_s:.1f} s", how)
+        print_result(
+            f"restart with {arrays * 10_000:,} pending tasks",
+            f"{elapsed_s:.1f} s, CPU {used_s:.1f} s",
+            conditions,
+        )
 
-    with members(1):
+    with slotless_cluster(1):
         asyncio.run(fill())
         kill_and_start(f"1 member, killed just after it has accepted {arrays} arrays")
         raftctl("raft", "snapshot", "n1", "--timeout", "5m")

@@ -29,7 +29,7 @@ from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
 from scripts.lib.bench import report
 from scripts.lib.bench.report import BEFORE, OURS
-from scripts.lib.bench.rounds import figures_of
+from scripts.lib.bench.rounds import filter_supported
 from scripts.lib.bench.systems import SYSTEMS
 from tests.support.old_versions import packages_of
 
@@ -37,13 +37,13 @@ ROOT = Path(__file__).parents[3]
 ROUNDS = 3
 DURATION_S = 1.0
 TIMEOUT_S = 900.0
-MARK = "RAFT_BENCH"
+MARKER_VARIABLE = "RAFT_BENCH"
 """Environment variable inherited by all processes of the system under test, used to find them for cleanup."""
 FSYNCS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class Requirements:
     """Installation requirements of a system.
 
     Attributes:
@@ -57,20 +57,20 @@ class Peer:
     conda: str = ""
 
 
-_CELERY = Peer(("celery", "redis", "packaging"), ("redis-server", "redis-cli"), "redis-server")
+_CELERY = Requirements(("celery", "redis", "packaging"), ("redis-server", "redis-cli"), "redis-server")
 PEERS = {
-    OURS: Peer(),
-    "etcd": Peer(programs=("etcd", "etcdctl"), conda="etcd"),
-    "ray": Peer(("ray", "numpy")),
-    "dask": Peer(("distributed", "numpy")),
+    OURS: Requirements(),
+    "etcd": Requirements(programs=("etcd", "etcdctl"), conda="etcd"),
+    "ray": Requirements(("ray", "numpy")),
+    "dask": Requirements(("distributed", "numpy")),
     "celery": _CELERY,
     "celery-everysec": _CELERY,
-    "pool": Peer(),
-    "joblib": Peer(),
-    "hyperqueue": Peer(("hyperqueue",)),
-    "parallel": Peer(programs=("parallel",), conda="parallel"),
-    "xargs": Peer(),
-    "cp": Peer(),
+    "pool": Requirements(),
+    "joblib": Requirements(),
+    "hyperqueue": Requirements(("hyperqueue",)),
+    "parallel": Requirements(programs=("parallel",), conda="parallel"),
+    "xargs": Requirements(),
+    "cp": Requirements(),
 }
 
 
@@ -91,16 +91,16 @@ class Runner:
     python_path: str = str(ROOT)
 
 
-def runner_of(code: str, directory: Path) -> Runner:
+def prepare_revision(revision: str, directory: Path) -> Runner:
     """Return a runner for another checkout or git revision of this project. Exit if it does not exist."""
     try:
-        packages = packages_of(code, directory / BEFORE)
+        packages = packages_of(revision, directory / BEFORE)
     except subprocess.CalledProcessError:
-        sys.exit(f"{code} is neither a checkout nor a revision of this repository")
+        sys.exit(f"{revision} is neither a checkout nor a revision of this repository")
     return Runner(OURS, Path(sys.executable), python_path=f"{packages}:{ROOT}")
 
 
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench peers",
         description="Compare the project with other systems on this machine, and write docs/performance.md. "
@@ -121,41 +121,41 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--seconds", type=float, default=DURATION_S, help=f"minimum per metric; default: {DURATION_S:g}")
     add("--scale", type=float, default=1.0, help="file size multiplier; default: 1")
     add("--environments", type=Path, metavar="DIR", help="cache the installed systems in DIR")
-    asked = parser.parse_args(arguments)
-    unknown = [name for name in asked.names if name not in PEERS]
+    options = parser.parse_args(arguments)
+    unknown = [name for name in options.names if name not in PEERS]
     if unknown:
         parser.error(f"unknown system: {unknown[0]}")
-    if min(asked.rounds, asked.seconds, asked.scale) <= 0:
+    if min(options.rounds, options.seconds, options.scale) <= 0:
         parser.error("--rounds, --seconds and --scale must be greater than 0")
-    if "baselines" in asked.only:
-        asked.only = [
-            name for name in report.METRICS if name in {*asked.only, *report.BASELINES, "array_sdk"}
+    if "baselines" in options.only:
+        options.only = [
+            name for name in report.METRICS if name in {*options.only, *report.BASELINES, "array_sdk"}
         ]
-    return asked
+    return options
 
 
 def main(arguments: Sequence[str]) -> None:
     """Run the comparison. Exit with status 1 if a measurement fails."""
-    asked = _parse(arguments)
-    with tempfile.TemporaryDirectory(prefix="bench-peers-") as temporary:
-        environments = Environments((asked.environments or Path(temporary)).absolute())
-        runners = {BEFORE: runner_of(asked.before, Path(temporary))} if asked.before else {}
-        for name in asked.names or PEERS:
-            if figures_of(SYSTEMS[name], asked.only) and (python := environments.prepare(name)):
-                runners[name] = Runner(name, python, environments.path)
-        found = compare(runners, asked.rounds, asked.seconds, asked.only, asked.scale)
-    print(report.render_tables(found), report.ratios(found), sep="\n\n")
-    if not found.is_complete:
+    options = _parse_args(arguments)
+    with tempfile.TemporaryDirectory(prefix="bench-peers-") as scratch:
+        installer = Installer((options.environments or Path(scratch)).absolute())
+        runners = {BEFORE: prepare_revision(options.before, Path(scratch))} if options.before else {}
+        for name in options.names or PEERS:
+            if filter_supported(SYSTEMS[name], options.only) and (python := installer.prepare(name)):
+                runners[name] = Runner(name, python, installer.path)
+        comparison = compare(runners, options.rounds, options.seconds, options.only, options.scale)
+    print(report.render_tables(comparison), report.render_speedups(comparison), sep="\n\n")
+    if not comparison.is_complete:
         sys.exit("docs/performance.md is unchanged: a measurement has failed")
-    has_all = runners.keys() >= PEERS.keys() and set(asked.only) == set(report.METRICS)
-    if has_all and asked.rounds >= ROUNDS and asked.seconds >= DURATION_S and asked.scale == 1:
-        report.write(found, ROOT / "docs")
-        tell("wrote docs/performance.md")
+    is_full_run = runners.keys() >= PEERS.keys() and set(options.only) == set(report.METRICS)
+    if is_full_run and options.rounds >= ROUNDS and options.seconds >= DURATION_S and options.scale == 1:
+        report.write(comparison, ROOT / "docs")
+        log("wrote docs/performance.md")
     else:
-        tell(f"docs/performance.md is unchanged: only a complete run with {ROUNDS} rounds updates it")
+        log(f"docs/performance.md is unchanged: only a complete run with {ROUNDS} rounds updates it")
 
 
-def tell(text: str) -> None:
+def log(text: str) -> None:
     """Print a message to stderr."""
     print(text, file=sys.stderr, flush=True)
 
@@ -163,7 +163,7 @@ def tell(text: str) -> None:
 # --- environments ----------------------------------------------------------------------------------------------------
 
 
-class Environments:
+class Installer:
     """Installs virtual environments and programs under one directory.
 
     Attributes:
@@ -176,26 +176,28 @@ class Environments:
 
     def prepare(self, name: str) -> Path | None:
         """Install a system's requirements and return its interpreter, or log the failure and return None."""
-        peer = PEERS[name]
-        missing = [program for program in peer.programs if shutil.which(program, path=self.path) is None]
-        if missing and not self._install_programs(peer.conda):
-            tell(
+        requirements = PEERS[name]
+        missing = [
+            program for program in requirements.programs if shutil.which(program, path=self.path) is None
+        ]
+        if missing and not self._install_programs(requirements.conda):
+            log(
                 f"skipping {name}: {' and '.join(missing)} not found on PATH, and no micromamba to install it"
             )
             return None
-        if not peer.packages:
+        if not requirements.packages:
             return Path(sys.executable)
-        return self._make_environment(name, peer.packages)
+        return self._make_environment(name, requirements.packages)
 
     def _install_programs(self, package: str) -> bool:
         micromamba = shutil.which("micromamba")
         if micromamba is None:
             return False
-        tell(f"installing {package} with micromamba ...")
+        log(f"installing {package} with micromamba ...")
         prefix = self._directory / "programs"
         verb = "install" if prefix.exists() else "create"
-        words = (micromamba, verb, "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge")
-        return subprocess.run((*words, package), stdout=subprocess.DEVNULL, check=False).returncode == 0
+        argv = (micromamba, verb, "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge")
+        return subprocess.run((*argv, package), stdout=subprocess.DEVNULL, check=False).returncode == 0
 
     def _make_environment(self, name: str, packages: Sequence[str]) -> Path | None:
         directory = self._directory / "-".join(packages)
@@ -203,11 +205,11 @@ class Environments:
         complete = directory / "complete"
         if complete.exists():
             return python
-        tell(f"installing {' '.join(packages)} with pip ...")
+        log(f"installing {' '.join(packages)} with pip ...")
         venv.create(directory, clear=True, with_pip=True)
         pip = (str(python), "-m", "pip", "install", "-qq", "--disable-pip-version-check", *packages)
         if subprocess.run(pip, check=False).returncode:
-            tell(f"skipping {name}: pip could not install {' '.join(packages)}")
+            log(f"skipping {name}: pip could not install {' '.join(packages)}")
             return None
         complete.touch()
         return python
@@ -217,42 +219,42 @@ class Environments:
 
 
 def compare(
-    runners: dict[str, Runner], rounds: int, duration_s: float, wanted: Sequence[str], scale: float = 1.0
+    runners: dict[str, Runner], rounds: int, duration_s: float, metrics: Sequence[str], scale: float = 1.0
 ) -> report.Comparison:
     """Measure all systems in interleaved rounds. A failed round yields an empty result."""
     machine = describe_machine()
     if scale != 1:
         machine["Scale"] = f"the files have {scale:g} GB, not 1 GB"
-    figures: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
-    for number in range(rounds):
+    results: dict[str, list[dict[str, Any]]] = {name: [] for name in runners}
+    for round_index in range(rounds):
         # Alternate the order so that no system always runs first, while neighbours stay close in time.
-        for name in reversed(runners) if number % 2 else runners:
-            began_s = time.monotonic()
-            found = measure(runners[name], duration_s, wanted, scale)
-            shown = {key: round(value, 2) for key, value in found.items() if key in wanted}
-            tell(
-                f"round {number + 1} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s  {shown or 'FAILED'}"
+        for name in reversed(runners) if round_index % 2 else runners:
+            start_s = time.monotonic()
+            result = measure(runners[name], duration_s, metrics, scale)
+            rounded = {key: round(value, 2) for key, value in result.items() if key in metrics}
+            log(
+                f"round {round_index + 1}/{rounds}, {name}: {time.monotonic() - start_s:.0f} s  {rounded or 'FAILED'}"
             )
-            figures[name].append(found)
-    return report.Comparison(machine, rounds, figures)
+            results[name].append(result)
+    return report.Comparison(machine, rounds, results)
 
 
-def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: float) -> dict[str, Any]:
+def measure(runner: Runner, duration_s: float, metrics: Sequence[str], scale: float) -> dict[str, Any]:
     """Run one round for a system and kill any leftover processes. Return an empty dict on failure."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as home, marked() as mark:
+    with tempfile.TemporaryDirectory(prefix="bench-") as home, track_processes() as marker:
         environment = {
             **{key: value for key, value in os.environ.items() if not key.startswith(("RAFTCTL_", "RAFTD_"))},
             "PATH": runner.path,
             "PYTHONPATH": runner.python_path,
             "HOME": home,
             "XDG_STATE_HOME": home,
-            MARK: mark,
+            MARKER_VARIABLE: marker,
         }
-        arguments = (runner.system, str(duration_s), str(scale), *wanted)
+        arguments = (runner.system, str(duration_s), str(scale), *metrics)
         command = (str(runner.python), "-m", "scripts.lib.bench.rounds", *arguments)
         with open(Path(home, "errors"), "w+", encoding="utf-8") as errors:
             try:
-                ran = subprocess.run(
+                process = subprocess.run(
                     command,
                     cwd=home,
                     env=environment,
@@ -263,21 +265,28 @@ def measure(runner: Runner, duration_s: float, wanted: Sequence[str], scale: flo
                 )
             except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
                 errors.seek(0)
-                tell("\n".join([str(error), *errors.read().splitlines()[-20:]]))
+                log("\n".join([str(error), *errors.read().splitlines()[-20:]]))
                 return {}
-        figures: dict[str, Any] = json.loads(ran.stdout.splitlines()[-1])
-        return figures
+        results: dict[str, Any] = json.loads(process.stdout.splitlines()[-1])
+        return results
 
 
 @contextmanager
-def marked() -> Iterator[str]:
+def track_processes() -> Iterator[str]:
     """Yield a unique value for `MARKER_VARIABLE`. On exit, terminate every process that carries it."""
-    mark = uuid.uuid4().hex
+    marker = uuid.uuid4().hex
     try:
-        yield mark
+        yield marker
     finally:
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            wait_for_exit([one for one in find_by_marker(MARK, [mark]) if send_signal(one, number)], 5.0)
+        for signum in (signal.SIGTERM, signal.SIGKILL):
+            wait_for_exit(
+                [
+                    process
+                    for process in find_by_marker(MARKER_VARIABLE, [marker])
+                    if send_signal(process, signum)
+                ],
+                5.0,
+            )
 
 
 # --- the machine -----------------------------------------------------------------------------------------------------
@@ -286,11 +295,17 @@ def marked() -> Iterator[str]:
 def describe_machine() -> dict[str, str]:
     """Describe the hardware and software for the report."""
     model = next(
-        (line.partition(":")[2].strip() for line in _lines("/proc/cpuinfo") if line.startswith("model name")),
+        (
+            line.partition(":")[2].strip()
+            for line in _read_lines("/proc/cpuinfo")
+            if line.startswith("model name")
+        ),
         platform.machine(),
     )
-    total_kib = next(int(line.split()[1]) for line in _lines("/proc/meminfo") if line.startswith("MemTotal"))
-    times_ms = fsync_times_ms()
+    total_kib = next(
+        int(line.split()[1]) for line in _read_lines("/proc/meminfo") if line.startswith("MemTotal")
+    )
+    times_ms = time_fsyncs_ms()
     return {
         "Date": datetime.now(UTC).strftime("%-d %B %Y"),
         "Processor": f"{os.cpu_count()} cores, {model}",
@@ -302,11 +317,11 @@ def describe_machine() -> dict[str, str]:
     }
 
 
-def _lines(path: str) -> list[str]:
+def _read_lines(path: str) -> list[str]:
     return Path(path).read_text(encoding="utf-8").splitlines()
 
 
-def fsync_times_ms() -> list[float]:
+def time_fsyncs_ms() -> list[float]:
     """Return write + fdatasync latencies in the temporary directory, where the systems store their data."""
     times_ms = []
     block = b"x" * 4096
@@ -316,8 +331,8 @@ def fsync_times_ms() -> list[float]:
         os.fsync(file.fileno())
         file.seek(0)
         for _ in range(FSYNCS):
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             file.write(block)
             os.fdatasync(file.fileno())
-            times_ms.append(1000 * (time.monotonic() - began_s))
+            times_ms.append(1000 * (time.monotonic() - start_s))
     return times_ms

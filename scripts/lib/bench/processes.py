@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 
-def _fields(pid: int) -> list[str]:
+def _read_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat after the name; the first is the state."""
     return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
 
@@ -19,16 +19,16 @@ def descendants(pid: int) -> list[int]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                children[int(_fields(int(entry.name))[1])].append(int(entry.name))
+                children[int(_read_stat(int(entry.name))[1])].append(int(entry.name))
             except OSError:  # the process has exited
                 continue
-    found: list[int] = []
-    waiting = [pid]
-    while waiting:
-        below = children[waiting.pop()]
-        found += below
-        waiting += below
-    return found
+    pids: list[int] = []
+    stack = [pid]
+    while stack:
+        child_pids = children[stack.pop()]
+        pids += child_pids
+        stack += child_pids
+    return pids
 
 
 def cpu_ms(pids: Iterable[int]) -> float:
@@ -36,7 +36,7 @@ def cpu_ms(pids: Iterable[int]) -> float:
     ticks = 0
     for pid in pids:
         try:
-            fields = _fields(pid)
+            fields = _read_stat(pid)
         except OSError:
             continue
         ticks += int(fields[11]) + int(fields[12])

@@ -20,21 +20,23 @@ METRICS = (*report.CALLS, "programs", "commit_ms", "commits_64", "commits_256", 
 """Metrics that are quick to measure."""
 
 
-def find_regressions(found: report.Comparison) -> list[str]:
+def find_regressions(comparison: report.Comparison) -> list[str]:
     """Return the metrics that miss `TOLERANCE` in all but at most one round. Noise can halve any single result."""
-    return [key for key in METRICS if found.speedups(report.BEFORE, key)[-2] < TOLERANCE]
+    return [key for key in METRICS if comparison.speedups(report.BEFORE, key)[-2] < TOLERANCE]
 
 
-def release() -> None:
+def bench_release() -> None:
     """Speed relative to the last release; fails on a clear regression."""
-    with tempfile.TemporaryDirectory(prefix="bench-release-") as temporary:
+    with tempfile.TemporaryDirectory(prefix="bench-release-") as scratch:
         runners = {
-            report.BEFORE: peers.runner_of(RELEASE, Path(temporary)),
+            report.BEFORE: peers.prepare_revision(RELEASE, Path(scratch)),
             report.OURS: peers.Runner(report.OURS, Path(sys.executable)),
         }
-        found = peers.compare(runners, ROUNDS, peers.DURATION_S, METRICS)
-    print(report.ratios(found))
-    if not found.is_complete:
+        comparison = peers.compare(runners, ROUNDS, peers.DURATION_S, METRICS)
+    print(report.render_speedups(comparison))
+    if not comparison.is_complete:
         sys.exit("a measurement has failed")
-    if slow := find_regressions(found):
-        sys.exit(f"slower than the last release: {', '.join(slow)}\ntry: scripts/budget --against COMMIT")
+    if regressions := find_regressions(comparison):
+        sys.exit(
+            f"slower than the last release: {', '.join(regressions)}\ntry: scripts/budget --against COMMIT"
+        )

@@ -43,82 +43,92 @@ class Comparison:
 
     machine: Mapping[str, str]
     rounds: int
-    figures: Mapping[str, Sequence[Mapping[str, Any]]]
+    results: Mapping[str, Sequence[Mapping[str, Any]]]
 
     @property
     def is_complete(self) -> bool:
         """Whether every measurement succeeded."""
-        return all(map(all, self.figures.values()))
+        return all(map(all, self.results.values()))
 
-    def speedups(self, other: str, key: str) -> list[float]:
+    def speedups(self, peer: str, key: str) -> list[float]:
         """Return this project's speedup over another system in each round, worst first."""
-        rounds = zip(self.figures.get(OURS, ()), self.figures[other], strict=False)
-        ratios = [ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs]
-        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in ratios)
+        rounds = zip(self.results.get(OURS, ()), self.results[peer], strict=False)
+        render_speedups = [
+            ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs
+        ]
+        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in render_speedups)
 
     def values(self, system: str, key: str) -> list[float]:
         """Return a metric's value from each round that measured it."""
-        return [one[key] for one in self.figures[system] if key in one]
+        return [result[key] for result in self.results[system] if key in result]
 
     def systems(self, *keys: str) -> list[str]:
         """Return the systems that report any of these metrics."""
-        return [system for system in self.figures if any(self.values(system, key) for key in keys)]
+        return [system for system in self.results if any(self.values(system, key) for key in keys)]
 
-    def cpu_ms(self, system: str, work: str) -> dict[str, float]:
+    def cpu_ms(self, system: str, workload: str) -> dict[str, float]:
         """Return the median CPU time per operation by process role, such as ``leader``."""
-        found = [one["cpu_ms"][work] for one in self.figures[system] if work in one.get("cpu_ms", ())]
-        return {role: median(one[role] for one in found) for role in ROLES if found and role in found[0]}
+        samples = [
+            result["cpu_ms"][workload]
+            for result in self.results[system]
+            if workload in result.get("cpu_ms", ())
+        ]
+        return {
+            role: median(result[role] for result in samples)
+            for role in ROLES
+            if samples and role in samples[0]
+        }
 
 
-def rate(*values: float) -> str:
+def format_rate(*values: float) -> str:
     """Format a throughput, optionally followed by its range."""
-    return _with_range([f"{value:,.0f}" for value in values])
+    return _format_range([f"{value:,.0f}" for value in values])
 
 
-def time(*values_ms: float) -> str:
+def format_duration(*values_ms: float) -> str:
     """Format a duration, optionally followed by its range. From 100 ms, the unit is seconds."""
     if values_ms[0] < 100:
-        return _with_range([f"{value:.1f}" for value in values_ms], " ms")
-    return _with_range([f"{value / 1000:.2f}" for value in values_ms], " s")
+        return _format_range([f"{value:.1f}" for value in values_ms], " ms")
+    return _format_range([f"{value / 1000:.2f}" for value in values_ms], " s")
 
 
-def _ratio(*values: float) -> str:
-    return _with_range([f"{value:.2f}" for value in values])
+def _format_ratio(*values: float) -> str:
+    return _format_range([f"{value:.2f}" for value in values])
 
 
-def _with_range(shown: Sequence[str], unit: str = "") -> str:
-    middle, *ends = shown if len(set(shown)) > 1 else shown[:1]
-    return f"{middle}{unit}" + (f" ({' to '.join(ends)})" if ends else "")
+def _format_range(texts: Sequence[str], unit: str = "") -> str:
+    middle, *bounds = texts if len(set(texts)) > 1 else texts[:1]
+    return f"{middle}{unit}" + (f" ({' to '.join(bounds)})" if bounds else "")
 
 
 CALLS = {
-    "map": ("`map`, a second", rate),
-    "submit": ("Loop of `submit`, a second", rate),
-    "batches": ("Batches chosen by hand, a second", rate),
-    "call_ms": ("One call at a time", time),
+    "map": ("`map`, a second", format_rate),
+    "submit": ("Loop of `submit`, a second", format_rate),
+    "batches": ("Batches chosen by hand, a second", format_rate),
+    "call_ms": ("One call at a time", format_duration),
 }
 SHORT_CALLS = {
-    "busy": ("`map` of calls of 3 ms, share of the cores", _ratio),
-    "half_busy_ms": ("Shortest task that keeps the cores half busy", time),
+    "busy": ("`map` of calls of 3 ms, share of the cores", _format_ratio),
+    "half_busy_ms": ("Shortest task that keeps the cores half busy", format_duration),
 }
 VALUES = {
-    "argument_ms": ("An argument of 100 MB", time),
-    "result_ms": ("A result of 100 MB", time),
-    "shared_ms": ("One array of 20 MB for 200 calls", time),
-    "values_ms": ("50 calls that take and return 1 MB", time),
+    "argument_ms": ("An argument of 100 MB", format_duration),
+    "result_ms": ("A result of 100 MB", format_duration),
+    "shared_ms": ("One array of 20 MB for 200 calls", format_duration),
+    "values_ms": ("50 calls that take and return 1 MB", format_duration),
 }
-FILES = {"in_ms": ("`--in` of 1 GB", time), "out_ms": ("`--out` of 1 GB", time)}
+FILES = {"in_ms": ("`--in` of 1 GB", format_duration), "out_ms": ("`--out` of 1 GB", format_duration)}
 PROGRAMS = {
-    "programs": ("Programs a second", rate),
-    "array": ("`run --array 1-1000 true`, a second", rate),
-    "array_sdk": ("The same with the SDK", rate),
+    "programs": ("Programs a second", format_rate),
+    "array": ("`run --array 1-1000 true`, a second", format_rate),
+    "array_sdk": ("The same with the SDK", format_rate),
 }
 COMMITS = {
-    "commit_ms": ("One client", time),
-    "commits_64": ("64 callers, a second", rate),
-    "commits_256": ("256 callers, a second", rate),
-    "failover_ms": ("Failover, killed leader", time),
-    "silent_ms": ("Failover, silent leader", time),
+    "commit_ms": ("One client", format_duration),
+    "commits_64": ("64 callers, a second", format_rate),
+    "commits_256": ("256 callers, a second", format_rate),
+    "failover_ms": ("Failover, killed leader", format_duration),
+    "silent_ms": ("Failover, silent leader", format_duration),
 }
 TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
     "Python calls": CALLS,
@@ -139,135 +149,159 @@ BASELINES = {
 """Baseline descriptions for the metrics that are also reported as ratios."""
 
 
-def render_tables(found: Comparison) -> str:
+def render_tables(comparison: Comparison) -> str:
     """Render the generated section of performance.md."""
     lines = []
     for title, columns in TABLES.items():
-        if found.systems(*columns):
-            lines += [f"### {title}", "", *_figures(found, columns), ""]
-    lines += ["### Baselines", "", *_baselines(found), ""]
-    lines += ["### CPU time", "", *_cpu(found), "", "### Machine", ""]
+        if comparison.systems(*columns):
+            lines += [f"### {title}", "", *_render_metrics(comparison, columns), ""]
+    lines += ["### Baselines", "", *_render_baselines(comparison), ""]
+    lines += ["### CPU time", "", *_render_cpu_times(comparison), "", "### Machine", ""]
     versions = ", ".join(
-        dict.fromkeys(one["version"] for rows in found.figures.values() for one in rows if one)
+        dict.fromkeys(result["version"] for rows in comparison.results.values() for result in rows if result)
     )
-    machine = {**found.machine, "Versions": versions, "Rounds": str(found.rounds)}
-    lines += _table(["", ""], [[name, value] for name, value in machine.items()])
+    machine = {**comparison.machine, "Versions": versions, "Rounds": str(comparison.rounds)}
+    lines += _render_table(["", ""], [[name, value] for name, value in machine.items()])
     return "\n".join(lines)
 
 
-def ratios(found: Comparison) -> str:
+def render_speedups(comparison: Comparison) -> str:
     """Render a table of this project's speedup over each other system."""
-    keys = [key for key in METRICS if found.systems(key)]
+    keys = [key for key in METRICS if comparison.systems(key)]
     rows = [
-        [TITLES[system], *(_spread(found.speedups(system, key), _ratio) for key in keys)]
-        for system in found.figures
+        [TITLES[system], *(_format_spread(comparison.speedups(system, key), _format_ratio) for key in keys)]
+        for system in comparison.results
         if system != OURS
     ]
-    return "\n".join(_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
+    return "\n".join(_render_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
 
 
-def _baselines(found: Comparison) -> Iterator[str]:
+def _render_baselines(comparison: Comparison) -> Iterator[str]:
     """Yield a table of this project's results relative to their baselines."""
-    systems = [system for system in (BEFORE, OURS) if system in found.figures]
+    systems = [system for system in (BEFORE, OURS) if system in comparison.results]
     rows = [
-        [METRICS[key][0], baseline, *(_spread(_multiples(found, system, key), _ratio) for system in systems)]
+        [
+            METRICS[key][0],
+            baseline,
+            *(
+                _format_spread(_divide_by_baseline(comparison, system, key), _format_ratio)
+                for system in systems
+            ),
+        ]
         for key, baseline in BASELINES.items()
     ]
-    yield from _table(["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows)
+    yield from _render_table(
+        ["Work", "As a multiple of", *(f">{TITLES[system]}" for system in systems)], rows
+    )
 
 
-def _multiples(found: Comparison, system: str, key: str) -> list[float]:
+def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[float]:
     """Return a metric divided by its baseline, round by round."""
     if key == "busy":
-        return found.values(system, key)
-    other, base = (system, "array_sdk") if key == "array" else ("cp" if key in FILES else "pool", key)
-    rounds = zip(found.figures[system], found.figures.get(other, ()), strict=False)
+        return comparison.values(system, key)
+    peer, base = (system, "array_sdk") if key == "array" else ("cp" if key in FILES else "pool", key)
+    rounds = zip(comparison.results[system], comparison.results.get(peer, ()), strict=False)
     return [ours[key] / theirs[base] for ours, theirs in rounds if key in ours and base in theirs]
 
 
-def _figures(found: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]) -> Iterator[str]:
+def _render_metrics(
+    comparison: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]
+) -> Iterator[str]:
     """Yield a table with each metric's median and range."""
     rows = [
-        [TITLES[system], *(_spread(found.values(system, key), show) for key, (_, show) in columns.items())]
-        for system in found.systems(*columns)
+        [
+            TITLES[system],
+            *(
+                _format_spread(comparison.values(system, key), formatter)
+                for key, (_, formatter) in columns.items()
+            ),
+        ]
+        for system in comparison.systems(*columns)
     ]
-    yield from _table(["System", *(f">{title}" for title, _ in columns.values())], rows)
+    yield from _render_table(["System", *(f">{title}" for title, _ in columns.values())], rows)
 
 
-def _spread(values: Sequence[float], show: Callable[..., str]) -> str:
-    return show(median(values), min(values), max(values)) if values else "-"
+def _format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str:
+    return formatter(median(values), min(values), max(values)) if values else "-"
 
 
-def _cpu(found: Comparison) -> Iterator[str]:
-    works = {
+def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
+    workloads = {
         "submit": "a call in a loop of `submit`",
         "commit": "a commit, one client",
         "commits_256": "a commit, 256 callers",
     }
     rows = []
-    for work, title in works.items():
-        for system in found.figures:
-            if spent := found.cpu_ms(system, work):
-                cells = [f"{spent[role]:.3f}" if role in spent else "-" for role in ROLES]
-                rows.append([title, TITLES[system], *cells, f"{sum(spent.values()):.3f}"])
-    yield from _table(["Milliseconds of", "System", *(f">{role}" for role in ROLES), ">sum"], rows)
+    for workload, title in workloads.items():
+        for system in comparison.results:
+            if cpu_ms := comparison.cpu_ms(system, workload):
+                cells = [f"{cpu_ms[role]:.3f}" if role in cpu_ms else "-" for role in ROLES]
+                rows.append([title, TITLES[system], *cells, f"{sum(cpu_ms.values()):.3f}"])
+    yield from _render_table(["Milliseconds of", "System", *(f">{role}" for role in ROLES), ">sum"], rows)
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def _render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield a Markdown table. A ``>`` prefix on a header right-aligns the column."""
-    yield f"| {' | '.join(head.removeprefix('>') for head in heads)} |"
-    yield f"|{'|'.join('---:' if head.startswith('>') else '---' for head in heads)}|"
+    yield f"| {' | '.join(header.removeprefix('>') for header in headers)} |"
+    yield f"|{'|'.join('---:' if header.startswith('>') else '---' for header in headers)}|"
     for row in rows:
         yield f"| {' | '.join(row)} |"
 
 
-def write(found: Comparison, docs: Path) -> None:
+def write(comparison: Comparison, docs: Path) -> None:
     """Update the generated section of performance.md and the chart."""
-    found = replace(found, figures={name: rows for name, rows in found.figures.items() if name != BEFORE})
+    comparison = replace(
+        comparison, results={name: rows for name, rows in comparison.results.items() if name != BEFORE}
+    )
     page = docs / "performance.md"
     text = page.read_text(encoding="utf-8")
     before, rest = text.split(BEGIN)
     after = rest.split(END)[1]
-    page.write_text(f"{before}{BEGIN}\n\n{render_tables(found)}\n\n{END}{after}", encoding="utf-8")
-    (docs / "images" / "performance.svg").write_text(picture(found), encoding="utf-8")
+    page.write_text(f"{before}{BEGIN}\n\n{render_tables(comparison)}\n\n{END}{after}", encoding="utf-8")
+    (docs / "images" / "performance.svg").write_text(render_chart(comparison), encoding="utf-8")
 
 
 # --- chart -----------------------------------------------------------------------------------------------------------
 
 PANELS = {
-    "map": ("Python calls a second with map and default settings (more is better)", rate),
-    "submit": ("Python calls a second in a loop of submit (more is better)", rate),
-    "batches": ("Python calls a second in batches chosen by hand (more is better)", rate),
-    "call_ms": ("one Python call at a time (less is better)", time),
-    "argument_ms": ("a Python call with an argument of 100 MB (less is better)", time),
-    "programs": ("programs a second, three at a time (more is better)", rate),
-    "commits_256": ("commits a second, 256 callers (more is better)", rate),
-    "commit_ms": ("one commit at a time (less is better)", time),
-    "failover_ms": ("failover: from killing the leader to the next commit (less is better)", time),
-    "silent_ms": ("failover if the leader falls silent, as a lost machine does (less is better)", time),
+    "map": ("Python calls a second with map and default settings (more is better)", format_rate),
+    "submit": ("Python calls a second in a loop of submit (more is better)", format_rate),
+    "batches": ("Python calls a second in batches chosen by hand (more is better)", format_rate),
+    "call_ms": ("one Python call at a time (less is better)", format_duration),
+    "argument_ms": ("a Python call with an argument of 100 MB (less is better)", format_duration),
+    "programs": ("programs a second, three at a time (more is better)", format_rate),
+    "commits_256": ("commits a second, 256 callers (more is better)", format_rate),
+    "commit_ms": ("one commit at a time (less is better)", format_duration),
+    "failover_ms": ("failover: from killing the leader to the next commit (less is better)", format_duration),
+    "silent_ms": (
+        "failover if the leader falls silent, as a lost machine does (less is better)",
+        format_duration,
+    ),
 }
-WIDTH, LABEL, BAR, ROW, HEAD = 760, 250, 400, 24, 40
+WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, TITLE_HEIGHT = 760, 250, 400, 24, 40
 FONT = 'font-family="sans-serif" font-size="13"'
 
 
-def picture(found: Comparison) -> str:
+def render_chart(comparison: Comparison) -> str:
     """Render the medians as an SVG bar chart."""
     parts, top = [], 10
-    for key, (title, show) in PANELS.items():
-        values = {system: median(found.values(system, key)) for system in found.systems(key)}
+    for key, (title, formatter) in PANELS.items():
+        values = {system: median(comparison.values(system, key)) for system in comparison.systems(key)}
         parts.append(f'<text x="10" y="{top + 20}" font-weight="bold">{escape(title)}</text>')
-        top += HEAD - 8
+        top += TITLE_HEIGHT - 8
         for system, value in values.items():
-            length = max(1, round(BAR * value / max(values.values())))
+            length = max(1, round(BAR_WIDTH * value / max(values.values())))
             colour = "#2a7de1" if system == OURS else "#b4bcc8"
             name = escape(TITLES[system].strip("*"))
-            parts.append(f'<text x="{LABEL - 8}" y="{top + 15}" text-anchor="end">{name}</text>')
+            parts.append(f'<text x="{LABEL_WIDTH - 8}" y="{top + 15}" text-anchor="end">{name}</text>')
             parts.append(
-                f'<rect x="{LABEL}" y="{top + 2}" width="{length}" height="{ROW - 6}" fill="{colour}"/>'
+                f'<rect x="{LABEL_WIDTH}" y="{top + 2}" width="{length}" height="{ROW_HEIGHT - 6}" fill="{colour}"/>'
             )
-            parts.append(f'<text x="{LABEL + length + 6}" y="{top + 15}">{escape(show(value))}</text>')
-            top += ROW
+            parts.append(
+                f'<text x="{LABEL_WIDTH + length + 6}" y="{top + 15}">{escape(formatter(value))}</text>'
+            )
+            top += ROW_HEIGHT
         top += 12
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {top}" {FONT}>'
+    header = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {top}" {FONT}>'
     background = f'<rect width="{WIDTH}" height="{top}" fill="white"/>'
-    return "\n".join([head, background, *parts, "</svg>\n"])
+    return "\n".join([header, background, *parts, "</svg>\n"])

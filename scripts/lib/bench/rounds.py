@@ -21,17 +21,17 @@ from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from scripts.lib.bench import processes, work
+from scripts.lib.bench.functions import square
 from scripts.lib.bench.systems import (
     SYSTEMS,
     CallSystem,
-    FileSystem,
     FunctionSystem,
     MapSystem,
     ProgramSystem,
     RaftScheduler,
     StoreSystem,
     System,
-    square,
+    TransferSystem,
 )
 
 if TYPE_CHECKING:
@@ -46,9 +46,9 @@ else:  # `raftctl` may be an old version here, but all systems must be timed by 
 BATCH_SIZES = (1_000, 10_000)
 KILLS = 3
 ARRAY_COUNT = 1_000
-MOST_GROWTH = 30
+MAX_BURST_GROWTH = 30
 """Maximum size ratio between consecutive bursts."""
-LEAST_COUNT = 1_500
+MIN_BURST_SIZE = 1_500
 """Minimum burst size per second of target duration.
 
 Some systems poll for results once per second. A small burst would measure that delay instead of their throughput.
@@ -75,15 +75,15 @@ METRICS: dict[str, type] = {
     "shared_ms": FunctionSystem,
     "argument_ms": FunctionSystem,
     "result_ms": FunctionSystem,
-    "in_ms": FileSystem,
-    "out_ms": FileSystem,
+    "in_ms": TransferSystem,
+    "out_ms": TransferSystem,
 }
 """All metrics in measurement order, each with the interface that a system must implement."""
 
 
-def figures_of(system: type[System], wanted: Collection[str]) -> list[str]:
+def filter_supported(system: type[System], metrics: Collection[str]) -> list[str]:
     """Return the selected metrics that a system supports."""
-    return [name for name, kind in METRICS.items() if name in wanted and issubclass(system, kind)]
+    return [name for name, kind in METRICS.items() if name in metrics and issubclass(system, kind)]
 
 
 class Round:
@@ -103,90 +103,96 @@ class Round:
         self._duration_s = duration_s
         self.cpu_ms: dict[str, dict[str, float]] = {}
 
-    async def figure(self, name: str) -> float:
+    async def measure(self, name: str) -> float:
         """Measure one of `METRICS`: milliseconds, a utilization, or operations per second."""
         system: Any = self._system
         match name:
             case "failover_ms" | "silent_ms":
-                how = signal.SIGKILL if name == "failover_ms" else signal.SIGSTOP
-                return float(median([await system.fail_leader(how) for _ in range(KILLS)]))
+                signum = signal.SIGKILL if name == "failover_ms" else signal.SIGSTOP
+                return float(median([await system.fail_leader(signum) for _ in range(KILLS)]))
             case "busy":
-                return work.busy_share(system.map_each, 3 * self._duration_s, 3.0)
+                return work.measure_utilization(system.map_each, 3 * self._duration_s, 3.0)
             case "half_busy_ms":
                 return work.find_min_granularity_ms(
-                    partial(work.busy_share, system.call_each, self._duration_s / 2)
+                    partial(work.measure_utilization, system.call_each, self._duration_s / 2)
                 )
             case "array" | "array_sdk":
-                run = system.array_by_command if name == "array" else system.array_by_sdk
+                run = system.run_array_with_cli if name == "array" else system.run_array_with_sdk
                 run(10)  # warm up the bytecode cache of a fresh checkout
-                return 1000 * ARRAY_COUNT / work.timed_ms(partial(run, ARRAY_COUNT))
+                return 1000 * ARRAY_COUNT / work.time_action_ms(partial(run, ARRAY_COUNT))
             case "values_ms" | "shared_ms" | "argument_ms" | "result_ms":
-                return work.values_ms(system, name)
+                return work.time_large_values_ms(system, name)
             case "in_ms" | "out_ms":
-                return work.file_ms(system.send_file if name == "in_ms" else system.fetch_file, self._scale)
-        return await self._with_cpu_time(name)
+                return work.time_file_transfer_ms(
+                    system.send_file if name == "in_ms" else system.fetch_file, self._scale
+                )
+        return await self._run_microbenchmark(name)
 
-    async def _with_cpu_time(self, name: str) -> float:
+    async def _run_microbenchmark(self, name: str) -> float:
         """Run a microbenchmark and record its CPU time."""
         system: Any = self._system
         match name:
             case "call_ms":
-                return await self._one_at_a_time_ms(name, partial(_checked(system.submit), 1))
+                return await self._measure_latency_ms(name, partial(_make_burst(system.submit), 1))
             case "submit":
-                return await self._rate(name, _checked(system.submit))
+                return await self._measure_throughput(name, _make_burst(system.submit))
             case "map":
-                return await self._rate(name, _checked(partial(system.map, size=None)))
+                return await self._measure_throughput(name, _make_burst(partial(system.map, size=None)))
             case "batches":
-                bursts = {size: _checked(partial(system.map, size=size)) for size in BATCH_SIZES}
-                return max([await self._rate(name, burst, 3 * size) for size, burst in bursts.items()])
+                bursts = {size: _make_burst(partial(system.map, size=size)) for size in BATCH_SIZES}
+                return max(
+                    [await self._measure_throughput(name, burst, 3 * size) for size, burst in bursts.items()]
+                )
             case "programs":
-                return await self._rate(name, system.run_programs)
+                return await self._measure_throughput(name, system.run_programs)
             case "commit_ms":
-                return await self._one_at_a_time_ms(name, system.store)
-        return await self._at_once(name, system.store, int(name.removeprefix("commits_")))
+                return await self._measure_latency_ms(name, system.store)
+        return await self._measure_concurrent(name, system.store, int(name.removeprefix("commits_")))
 
-    async def _rate(self, name: str, burst: Burst, count: int = 100) -> float:
+    async def _measure_throughput(self, name: str, burst: Burst, count: int = 100) -> float:
         """Run growing bursts until one lasts long enough, and return its operations per second."""
         await burst(count)  # warm up: some systems start workers lazily
-        count = max(count, math.ceil(LEAST_COUNT * self._duration_s))
+        count = max(count, math.ceil(MIN_BURST_SIZE * self._duration_s))
         while True:
-            count_cpu = await self._cpu_meter(name)
+            record_cpu = await self._start_cpu_meter(name)
             rate = await timing.measure_burst(burst, count)
             if count / rate >= self._duration_s:
-                count_cpu(count)
+                record_cpu(count)
                 return rate
-            count = min(MOST_GROWTH * count, math.ceil(1.4 * self._duration_s * rate))
+            count = min(MAX_BURST_GROWTH * count, math.ceil(1.4 * self._duration_s * rate))
 
-    async def _one_at_a_time_ms(self, name: str, action: timing.Action) -> float:
+    async def _measure_latency_ms(self, name: str, action: timing.Action) -> float:
         await timing.measure_latency(action, self._duration_s / 4)
-        count_cpu = await self._cpu_meter(name)
+        record_cpu = await self._start_cpu_meter(name)
         times_ms = await timing.measure_latency(action, self._duration_s)
-        count_cpu(len(times_ms))
+        record_cpu(len(times_ms))
         return median(times_ms)
 
-    async def _at_once(self, name: str, action: timing.Action, callers: int) -> float:
-        count_cpu, began_s = await self._cpu_meter(name), time.monotonic()
+    async def _measure_concurrent(self, name: str, action: timing.Action, callers: int) -> float:
+        record_cpu, start_s = await self._start_cpu_meter(name), time.monotonic()
         rate = await timing.measure_throughput(action, callers, 2 * self._duration_s)
-        count_cpu(rate * (time.monotonic() - began_s))
+        record_cpu(rate * (time.monotonic() - start_s))
         return rate
 
-    async def _cpu_meter(self, name: str) -> Callable[[float], None]:
+    async def _start_cpu_meter(self, name: str) -> Callable[[float], None]:
         """Start measuring CPU time. The returned callback takes the operation count and records the average."""
         roles = await self._system.processes()
 
-        def used_ms() -> dict[str, float]:
+        def sample_cpu_ms() -> dict[str, float]:
             return {role: processes.cpu_ms(pids) for role, pids in roles.items()} | {
                 "client": 1000 * time.process_time()
             }
 
-        def count_cpu(operations: float) -> None:
-            self.cpu_ms[name] = {role: (ms - before[role]) / operations for role, ms in used_ms().items()}
+        def record_cpu(operations: float) -> None:
+            self.cpu_ms[name] = {
+                role: (ms - initial_ms[role]) / operations for role, ms in sample_cpu_ms().items()
+            }
 
-        before = used_ms()
-        return count_cpu
+        initial_ms = sample_cpu_ms()
+        return record_cpu
 
 
-def _checked(squares: Callable[[range], list[int]]) -> Burst:
+def _make_burst(squares: Callable[[range], list[int]]) -> Burst:
     """Wrap `squares` in a burst that verifies the results."""
 
     async def burst(count: int) -> None:
@@ -197,16 +203,18 @@ def _checked(squares: Callable[[range], list[int]]) -> Burst:
     return burst
 
 
-async def main(name: str, duration_s: str, scale: str, *wanted: str) -> None:
+async def main(name: str, duration_s: str, scale: str, *metrics: str) -> None:
     """Measure one system and print its results."""
     system = SYSTEMS[name]()
-    measuring = Round(system, float(duration_s), float(scale))
+    benchmark = Round(system, float(duration_s), float(scale))
     await system.start()
     try:
-        found = {one: await measuring.figure(one) for one in figures_of(type(system), wanted)}
+        results = {
+            metric: await benchmark.measure(metric) for metric in filter_supported(type(system), metrics)
+        }
     finally:
         await system.stop()
-    print(json.dumps({**found, "version": system.version(), "cpu_ms": measuring.cpu_ms}))
+    print(json.dumps({**results, "version": system.version(), "cpu_ms": benchmark.cpu_ms}))
 
 
 if __name__ == "__main__":

@@ -17,14 +17,14 @@ from raftd.scheduler.state.commands import Batch, Command, Header, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Needs, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
 from raftd.scheduler.state.resources import new_needs
-from scripts.lib.bench.clusters import figure
+from scripts.lib.bench.clusters import print_result
 from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
 
 PENDING = (10, 1_000, 100_000)
 NODES = (5, 100, 1_000)
-PLACED = 2_000
+PLACEMENTS = 2_000
 TASKS = 100_000
-AN_ENTRY = 500
+COMMANDS_PER_ENTRY = 500
 
 
 class Replica:
@@ -33,9 +33,9 @@ class Replica:
     def __init__(self, nodes: int, slots: int = 1) -> None:
         self.machine = StateMachine()
         self.machine.apply_genesis(1, GENESIS)
-        self._numbers = count(1)
-        for number in range(1, nodes + 1):
-            self.apply([registration(f"n{number}", slots=slots, labels=(("mem", "64G"),))])
+        self._counter = count(1)
+        for index in range(1, nodes + 1):
+            self.apply([registration(f"n{index}", slots=slots, labels=(("mem", "64G"),))])
 
     @property
     def now_ms(self) -> int:
@@ -50,14 +50,14 @@ class Replica:
     def submit(self, tasks: int) -> None:
         """Submit single tasks, each with its own argument and request id."""
         while tasks > 0:
-            numbers = [next(self._numbers) for _ in range(min(tasks, AN_ENTRY))]
+            indices = [next(self._counter) for _ in range(min(tasks, COMMANDS_PER_ENTRY))]
             self.apply(
                 [
-                    submission(f"{START_MS:012x}-{number:020x}", TaskSpec("noop", args=(f"input-{number}",)))
-                    for number in numbers
+                    submission(f"{START_MS:012x}-{index:020x}", TaskSpec("noop", args=(f"input-{index}",)))
+                    for index in indices
                 ]
             )
-            tasks -= len(numbers)
+            tasks -= len(indices)
 
     def place(self) -> list[Occupied]:
         """Place tasks on free slots, as the leader does."""
@@ -65,34 +65,37 @@ class Replica:
         replies = self.apply(planner.plan(view, planner.Observations(), self.now_ms))
         return [reply for reply in replies if isinstance(reply, Occupied)]
 
-    def end(self, placed: Sequence[Occupied]) -> None:
+    def finish(self, attempts: Sequence[Occupied]) -> None:
         """Finish these attempts successfully."""
         times = (self.now_ms, self.now_ms)
         succeeded = AttemptOutcome.SUCCEEDED
         self.apply(
-            [Vacate(one.task_id, one.attempt, one.token, succeeded, "", b"ok", (), *times) for one in placed]
+            [
+                Vacate(attempt.task_id, attempt.attempt, attempt.token, succeeded, "", b"ok", (), *times)
+                for attempt in attempts
+            ]
         )
 
 
-def placement() -> None:
+def bench_placement() -> None:
     """CPU time to place and finish a task, by queue length and node count."""
     for nodes in NODES:
         for pending in PENDING:
             replica = Replica(nodes)
             replica.submit(pending)
-            spent_us, done = 0.0, 0
-            while done < PLACED:
-                began_ns = time.thread_time_ns()
-                placed = replica.place()
-                replica.end(placed)
-                spent_us += (time.thread_time_ns() - began_ns) / 1000
-                done += len(placed)
-                replica.submit(len(placed))
-            how = f"{pending:,} pending tasks, {nodes:,} nodes; mean of {done:,} tasks"
-            figure("place and finish a task: CPU time", f"{spent_us / done:.0f} us", how)
+            spent_us, task_count = 0.0, 0
+            while task_count < PLACEMENTS:
+                start_ns = time.thread_time_ns()
+                attempts = replica.place()
+                replica.finish(attempts)
+                spent_us += (time.thread_time_ns() - start_ns) / 1000
+                task_count += len(attempts)
+                replica.submit(len(attempts))
+            conditions = f"{pending:,} pending tasks, {nodes:,} nodes; mean of {task_count:,} tasks"
+            print_result("place and finish a task: CPU time", f"{spent_us / task_count:.0f} us", conditions)
 
 
-def classes() -> None:
+def bench_classes() -> None:
     """CPU time per plan when pending tasks have many distinct sizes, limits or owners."""
     queues = {
         "5,000 sizes": [TaskSpec("noop", needs=new_needs(f"{1_000 + 20 * n}M", 0, {})) for n in range(5_000)],
@@ -102,49 +105,55 @@ def classes() -> None:
     for nodes in NODES[:2]:
         for name, specs in queues.items():
             replica = Replica(nodes, slots=4)
-            replica.apply([submission(f"r{number}", spec) for number, spec in enumerate(specs)])
+            replica.apply([submission(f"r{index}", spec) for index, spec in enumerate(specs)])
             running, times_ms = replica.place(), []
             for _ in range(20):
-                replica.end([running.pop(0)])
-                began_ns = time.thread_time_ns()
+                replica.finish([running.pop(0)])
+                start_ns = time.thread_time_ns()
                 running += replica.place()
-                times_ms.append((time.thread_time_ns() - began_ns) / 1e6)
-            figure(f"one plan with {name}", f"{median(times_ms):.1f} ms", f"{nodes} nodes; median of 20")
+                times_ms.append((time.thread_time_ns() - start_ns) / 1e6)
+            print_result(
+                f"one plan with {name}", f"{median(times_ms):.1f} ms", f"{nodes} nodes; median of 20"
+            )
 
 
-def snapshot() -> None:
+def bench_snapshot() -> None:
     """Longest event loop stall while snapshotting 100,000 tasks."""
     replica = Replica(5)
     replica.submit(TASKS)
-    longest = []
+    stalls_ms = []
     steps_ms: list[float] = []
     for _ in range(5):
         steps_ms.clear()
-        began_ns = time.thread_time_ns()
+        start_ns = time.thread_time_ns()
         parts = encode_snapshot(replica.machine.state.freeze())
         while True:
             part = next(parts, None)
-            steps_ms.append((time.thread_time_ns() - began_ns) / 1e6)
-            began_ns = time.thread_time_ns()
+            steps_ms.append((time.thread_time_ns() - start_ns) / 1e6)
+            start_ns = time.thread_time_ns()
             if part is None:
                 break
-        longest.append(max(steps_ms))
-    how = f"{TASKS:,} tasks, 5 snapshots, encoded in {len(steps_ms)} parts"
-    figure("longest step of a snapshot", f"{median(longest):.1f} ms (at most {max(longest):.1f})", how)
+        stalls_ms.append(max(steps_ms))
+    conditions = f"{TASKS:,} tasks, 5 snapshots, encoded in {len(steps_ms)} parts"
+    print_result(
+        "longest step of a snapshot", f"{median(stalls_ms):.1f} ms (at most {max(stalls_ms):.1f})", conditions
+    )
 
 
-def memory() -> None:
+def bench_memory() -> None:
     """Memory per pending task."""
     replica = Replica(5)
-    replica.submit(AN_ENTRY)
+    replica.submit(COMMANDS_PER_ENTRY)
     gc.collect()
     tracemalloc.start(1)
     try:
         replica.submit(TASKS)
         gc.collect()
-        taken = tracemalloc.get_traced_memory()[0]
+        allocated_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    figure(
-        "memory of a pending task", f"{taken / TASKS:.0f} bytes", f"{TASKS:,} tasks with their own arguments"
+    print_result(
+        "memory of a pending task",
+        f"{allocated_bytes / TASKS:.0f} bytes",
+        f"{TASKS:,} tasks with their own arguments",
     )

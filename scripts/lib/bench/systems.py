@@ -23,23 +23,19 @@ from typing import Any
 
 from scripts.lib.bench import processes
 from scripts.lib.bench.etcd_client import EtcdClient
+from scripts.lib.bench.functions import square
 
 WORKERS = 3
 """Worker processes per system, matching a three-node cluster with one slot per node."""
 START_TIMEOUT_S = 60.0
 
 
-_numbers = itertools.count()
+_counter = itertools.count()
 
 
 def new_value() -> str:
     """Return a unique 100-character commit payload that also parses as a number of seconds."""
-    return f"0.{next(_numbers):098d}"
-
-
-def square(number: int) -> int:
-    """Return the square of a number. The benchmark calls this function."""
-    return number * number
+    return f"0.{next(_counter):098d}"
 
 
 class System(ABC):
@@ -112,13 +108,13 @@ class ExecutorSystem(FunctionSystem):
         return list(self._executor.map(square, numbers, chunksize=size))
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        return [future.result() for future in [self._executor.submit(function, one) for one in values]]
+        return [future.result() for future in [self._executor.submit(function, item) for item in values]]
 
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
         return list(self._executor.map(function, values))
 
 
-class FileSystem(System):
+class TransferSystem(System):
     """A system that transfers files and stores them durably."""
 
     @abstractmethod
@@ -146,7 +142,7 @@ class StoreSystem(System):
         """Write a `new_value` and wait for the acknowledgement."""
 
     @abstractmethod
-    async def fail_leader(self, how: signal.Signals) -> float:
+    async def fail_leader(self, signum: signal.Signals) -> float:
         """Send SIGKILL or SIGSTOP to the leader, and restart it after the failover.
 
         Returns:
@@ -166,7 +162,7 @@ sys.exit(job.succeeded != job.total)
 """
 
 
-class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
+class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
     """This project. Uses only the public CLI and SDK, so it also works with old releases."""
 
     async def start(self) -> None:
@@ -195,7 +191,7 @@ class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
         return {
             "leader": [node["pid"] for node in self._nodes if node["leads"]],
             "followers": [node["pid"] for node in self._nodes if not node["leads"]],
-            "workers": [below for node in self._nodes for below in processes.descendants(node["pid"])],
+            "workers": [pid for node in self._nodes for pid in processes.descendants(node["pid"])],
         }
 
     async def run_programs(self, count: int) -> None:
@@ -204,11 +200,11 @@ class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
         if job.succeeded != count:
             raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")
 
-    def array_by_command(self, count: int) -> None:
+    def run_array_with_cli(self, count: int) -> None:
         """Run a job array of `count` no-op programs through the CLI."""
         _raftctl("run", "--array", f"1-{count}", "true")
 
-    def array_by_sdk(self, count: int) -> None:
+    def run_array_with_sdk(self, count: int) -> None:
         """Run the same array through the SDK, in a new interpreter so that startup costs are comparable."""
         subprocess.run((sys.executable, "-c", _ARRAY_PROGRAM, str(count)), check=True)
 
@@ -223,24 +219,24 @@ class RaftScheduler(ExecutorSystem, FileSystem, ProgramSystem, StoreSystem):
         # The one-hour delay keeps the task from running.
         await self._client.submit(self._sdk.Submission("sleep", (new_value(),), delay_ms=3_600_000))
 
-    async def fail_leader(self, how: signal.Signals) -> float:
+    async def fail_leader(self, signum: signal.Signals) -> float:
         await self.store()  # opens the connection
         (leader,) = (await self.processes())["leader"]
-        began_s = time.monotonic()
-        os.kill(leader, how)
+        start_s = time.monotonic()
+        os.kill(leader, signum)
         await self.store()
-        took_ms = 1000 * (time.monotonic() - began_s)
-        if how is signal.SIGSTOP:
+        elapsed_ms = 1000 * (time.monotonic() - start_s)
+        if signum is signal.SIGSTOP:
             os.kill(leader, signal.SIGKILL)
         await self._disconnect()
         _raftctl("cluster", "start")
         self._connect()
-        return took_ms
+        return elapsed_ms
 
 
-def _raftctl(*words: str) -> bytes:
+def _raftctl(*argv: str) -> bytes:
     return subprocess.run(
-        (sys.executable, "-m", "raftctl", *words),
+        (sys.executable, "-m", "raftctl", *argv),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         check=True,
@@ -257,15 +253,15 @@ class Etcd(StoreSystem):
         self._ports = ports[:3]
         peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
         clients = [f"http://127.0.0.1:{port}" for port in self._ports]
-        cluster = ",".join(f"e{number}={url}" for number, url in enumerate(peers))
+        cluster = ",".join(f"e{index}={url}" for index, url in enumerate(peers))
         self._commands = [
             (
-                *("etcd", "--name", f"e{number}", "--data-dir", f"e{number}", "--logger", "zap"),
+                *("etcd", "--name", f"e{index}", "--data-dir", f"e{index}", "--logger", "zap"),
                 *("--listen-client-urls", client, "--advertise-client-urls", client),
                 *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
                 *("--initial-cluster", cluster),
             )
-            for number, (client, peer) in enumerate(zip(clients, peers, strict=True))
+            for index, (client, peer) in enumerate(zip(clients, peers, strict=True))
         ]
         self._members = [_start_quietly(command) for command in self._commands]
         await self._connect()
@@ -277,7 +273,7 @@ class Etcd(StoreSystem):
             member.wait()
 
     def version(self) -> str:
-        return f"etcd {_said('etcd', '--version').split()[2]}"
+        return f"etcd {_capture_stdout('etcd', '--version').split()[2]}"
 
     async def _connect(self) -> None:
         """Wait until all members agree on the leader, and connect to it."""
@@ -289,8 +285,8 @@ class Etcd(StoreSystem):
             if time.monotonic() > deadline_s:
                 raise TimeoutError("the etcd members do not agree on a leader")
             await asyncio.sleep(0.1)
-            said = _said("etcdctl", "--endpoints", endpoints, "endpoint", "status", "-w", "json")
-            rows = [one["Status"] for one in json.loads(said or "[]")]
+            output = _capture_stdout("etcdctl", "--endpoints", endpoints, "endpoint", "status", "-w", "json")
+            rows = [item["Status"] for item in json.loads(output or "[]")]
             ids, leaders = [row["header"]["member_id"] for row in rows], {row.get("leader") for row in rows}
         self._leader = ids.index(leaders.pop())
         self._client = await EtcdClient.connect(self._ports[self._leader])
@@ -305,36 +301,36 @@ class Etcd(StoreSystem):
     async def store(self) -> None:
         await self._client.put(new_value().encode())
 
-    async def fail_leader(self, how: signal.Signals) -> float:
+    async def fail_leader(self, signum: signal.Signals) -> float:
         await self._client.close()
         survivor = await EtcdClient.connect(self._ports[self._leader - 1])
         leader = self._members[self._leader]
-        began_s = time.monotonic()
-        leader.send_signal(how)
-        await _first_acknowledged(survivor)
-        took_ms = 1000 * (time.monotonic() - began_s)
+        start_s = time.monotonic()
+        leader.send_signal(signum)
+        await _put_until_acknowledged(survivor)
+        elapsed_ms = 1000 * (time.monotonic() - start_s)
         await survivor.close()
         leader.kill()
         leader.wait()
         self._members[self._leader] = _start_quietly(self._commands[self._leader])
         await self._connect()
-        return took_ms
+        return elapsed_ms
 
 
-async def _first_acknowledged(client: EtcdClient) -> None:
+async def _put_until_acknowledged(client: EtcdClient) -> None:
     """Send puts until one is acknowledged.
 
     A leaderless member drops puts and takes seconds to report it, so send one every 10 ms without waiting.
     """
-    waiting: set[asyncio.Future[None]] = set()
+    pending: set[asyncio.Future[None]] = set()
     while True:
-        waiting.add(client.put(new_value().encode()))
-        ended, waiting = await asyncio.wait(waiting, timeout=0.01, return_when=asyncio.FIRST_COMPLETED)
-        if any(put.exception() is None for put in ended):
-            for put in waiting:
+        pending.add(client.put(new_value().encode()))
+        done, pending = await asyncio.wait(pending, timeout=0.01, return_when=asyncio.FIRST_COMPLETED)
+        if any(put.exception() is None for put in done):
+            for put in pending:
                 put.cancel()
             return
-        if ended:
+        if done:
             await asyncio.sleep(0.01)
 
 
@@ -368,7 +364,7 @@ class Ray(FunctionSystem):
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
         remote = self._remote(function)
-        return list(self._ray.get([remote.remote(one) for one in values]))
+        return list(self._ray.get([remote.remote(item) for item in values]))
 
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
         return list(self._pool.map(function, values))
@@ -402,7 +398,7 @@ class Dask(FunctionSystem):
         return list(bag.from_sequence(numbers, partition_size=size).map(square).compute())
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        return list(self._client.gather([self._client.submit(function, one, pure=False) for one in values]))
+        return list(self._client.gather([self._client.submit(function, item, pure=False) for item in values]))
 
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
         return list(self._client.gather(self._client.map(function, values, pure=False)))
@@ -432,7 +428,7 @@ class Celery(CallSystem):
         self._task: Any = task
 
     def _wait_for_redis(self, path: str) -> None:
-        while _said("redis-cli", "-s", path, "ping").strip() != "PONG":
+        while _capture_stdout("redis-cli", "-s", path, "ping").strip() != "PONG":
             if self._redis.poll() is not None:
                 raise RuntimeError(f"redis-server exited with status {self._redis.returncode}")
             time.sleep(0.05)
@@ -443,18 +439,22 @@ class Celery(CallSystem):
             process.wait()
 
     def version(self) -> str:
-        return f"Celery {version('celery')}, Redis {_said('redis-server', '--version').split()[2][2:]}"
+        return (
+            f"Celery {version('celery')}, Redis {_capture_stdout('redis-server', '--version').split()[2][2:]}"
+        )
 
     def map(self, numbers: range, size: int | None) -> list[int]:
         from celery import group
 
         if size is None:
-            return list(group([self._task.s(one) for one in numbers])().get(timeout=START_TIMEOUT_S))
-        chunks = self._task.chunks([(one,) for one in numbers], size)().get(timeout=START_TIMEOUT_S)
+            return list(group([self._task.s(item) for item in numbers])().get(timeout=START_TIMEOUT_S))
+        chunks = self._task.chunks([(item,) for item in numbers], size)().get(timeout=START_TIMEOUT_S)
         return list(itertools.chain.from_iterable(chunks))
 
     def submit(self, numbers: range) -> list[int]:
-        return [result.get(timeout=START_TIMEOUT_S) for result in [self._task.delay(one) for one in numbers]]
+        return [
+            result.get(timeout=START_TIMEOUT_S) for result in [self._task.delay(item) for item in numbers]
+        ]
 
 
 class CeleryEverySecond(Celery):
@@ -492,7 +492,7 @@ class Joblib(MapSystem):
         import joblib  # type: ignore[import-untyped]  # joblib has no type stubs
 
         call = joblib.delayed(square)
-        return list(joblib.Parallel(WORKERS, batch_size=size or "auto")(call(one) for one in numbers))
+        return list(joblib.Parallel(WORKERS, batch_size=size or "auto")(call(item) for item in numbers))
 
 
 class HyperQueue(ProgramSystem):
@@ -516,10 +516,10 @@ class HyperQueue(ProgramSystem):
 
         # `wait_for_jobs` returns up to a second late. Instead, wait for a sentinel file, created by a final task that
         # depends on all others.
-        job, sign = Job(), f"{os.getcwd()}/ended-{next(_numbers)}"
-        job.program(["touch", sign], deps=[job.program(["true"]) for _ in range(count)])
+        job, sentinel = Job(), f"{os.getcwd()}/ended-{next(_counter)}"
+        job.program(["touch", sentinel], deps=[job.program(["true"]) for _ in range(count)])
         self._client.submit(job)
-        _wait_for_file(sign)
+        _wait_for_file(sentinel)
 
 
 def _wait_for_file(path: str) -> None:
@@ -533,7 +533,7 @@ def _wait_for_file(path: str) -> None:
 class Parallel(ProgramSystem):
     """GNU parallel: no queue and no persistence."""
 
-    words: tuple[str, ...] = ("parallel", "-j", str(WORKERS), "true {}")
+    argv: tuple[str, ...] = ("parallel", "-j", str(WORKERS), "true {}")
 
     async def start(self) -> None:
         pass
@@ -542,21 +542,21 @@ class Parallel(ProgramSystem):
         pass
 
     def version(self) -> str:
-        return " ".join(_said(self.words[0], "--version").splitlines()[0].split()[:3])
+        return " ".join(_capture_stdout(self.argv[0], "--version").splitlines()[0].split()[:3])
 
     async def run_programs(self, count: int) -> None:
         numbers = "".join(f"{number}\n" for number in range(count))
-        running = await asyncio.create_subprocess_exec(*self.words, stdin=subprocess.PIPE)
-        await running.communicate(numbers.encode())
+        process = await asyncio.create_subprocess_exec(*self.argv, stdin=subprocess.PIPE)
+        await process.communicate(numbers.encode())
 
 
 class Xargs(Parallel):
     """``xargs -P``, the cheapest way to start programs."""
 
-    words = ("xargs", "-P", str(WORKERS), "-n", "1", "true")
+    argv = ("xargs", "-P", str(WORKERS), "-n", "1", "true")
 
 
-class Copy(FileSystem):
+class Copy(TransferSystem):
     """``cp`` and ``sync``: one copy on one disk, without a checksum."""
 
     async def start(self) -> None:
@@ -566,10 +566,10 @@ class Copy(FileSystem):
         pass
 
     def version(self) -> str:
-        return _said("cp", "--version").splitlines()[0]
+        return _capture_stdout("cp", "--version").splitlines()[0]
 
     def send_file(self, path: Path) -> int:
-        copy = Path(f"copy-{next(_numbers)}")
+        copy = Path(f"copy-{next(_counter)}")
         subprocess.run(("cp", "--reflink=never", path, copy), check=True)
         subprocess.run(("sync", copy), check=True)
         return copy.stat().st_size
@@ -597,7 +597,7 @@ def _start_quietly(command: Sequence[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def _said(*command: str) -> str:
+def _capture_stdout(*command: str) -> str:
     """Return a command's stdout, ignoring its exit status."""
     return subprocess.run(
         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=False

@@ -38,7 +38,7 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 
 
-class Slots:
+class FakeSlotCore:
     """The subset of `SlotCore` that the Attach loop uses. The head of each slot's queue is running."""
 
     is_closed = has_discarded = False
@@ -48,102 +48,117 @@ class Slots:
         self._task_s = task_s
         self._queues: list[deque[Assignment]] = [deque() for _ in range(count)]
         self._refill_at = [0] * count
-        self._newest: dict[int, FencingToken] = {}
+        self._latest_tokens: dict[int, FencingToken] = {}
 
-    def is_stale(self, one: Assignment) -> bool:
+    def is_stale(self, assignment: Assignment) -> bool:
         """Return whether the slot has already accepted this attempt or a later one."""
-        return one.slot in self._newest and one.token <= self._newest[one.slot]
+        return (
+            assignment.slot in self._latest_tokens
+            and assignment.token <= self._latest_tokens[assignment.slot]
+        )
 
-    def assign(self, one: Assignment) -> None:
+    def assign(self, assignment: Assignment) -> None:
         """Queue an attempt."""
-        if self.is_stale(one):
+        if self.is_stale(assignment):
             return
-        self._newest[one.slot] = one.token
-        queue = self._queues[one.slot]
-        queue.append(one)
-        self._refill_at[one.slot] = len(queue) // 2
+        self._latest_tokens[assignment.slot] = assignment.token
+        queue = self._queues[assignment.slot]
+        queue.append(assignment)
+        self._refill_at[assignment.slot] = len(queue) // 2
         if len(queue) == 1:
-            self._begin(one)
+            self._start(assignment)
 
-    def _begin(self, one: Assignment) -> None:
-        asyncio.get_running_loop().call_later(self._task_s, self._end, one, boottime_ms())
+    def _start(self, assignment: Assignment) -> None:
+        asyncio.get_running_loop().call_later(self._task_s, self._finish, assignment, boottime_ms())
 
-    def _end(self, one: Assignment, began_ms: int) -> None:
-        queue = self._queues[one.slot]
-        if queue and queue[0] is one:
-            self._report(one, AttemptOutcome.SUCCEEDED, began_ms, began_ms + round(1000 * self._task_s))
+    def _finish(self, assignment: Assignment, start_ms: int) -> None:
+        queue = self._queues[assignment.slot]
+        if queue and queue[0] is assignment:
+            self._report(
+                assignment, AttemptOutcome.SUCCEEDED, start_ms, start_ms + round(1000 * self._task_s)
+            )
             if queue:
-                self._begin(queue[0])
+                self._start(queue[0])
 
-    def _report(self, one: Assignment, outcome: AttemptOutcome, began_ms: int, ended_ms: int) -> None:
-        queue = self._queues[one.slot]
-        queue.remove(one)
-        ended = AttemptEnded(one.task_id, one.attempt, one.token, outcome, "", None, (), began_ms, ended_ms)
-        self.loop.on_ended(ended, len(queue) > self._refill_at[one.slot])
+    def _report(self, assignment: Assignment, outcome: AttemptOutcome, start_ms: int, end_ms: int) -> None:
+        queue = self._queues[assignment.slot]
+        queue.remove(assignment)
+        report = AttemptEnded(
+            assignment.task_id, assignment.attempt, assignment.token, outcome, "", None, (), start_ms, end_ms
+        )
+        self.loop.on_ended(report, len(queue) > self._refill_at[assignment.slot])
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Retract a prefetched attempt. A running attempt is left to finish, which it soon does."""
-        for one in [one for queue in self._queues for one in list(queue)[1:] if one.token == token]:
-            self._report(one, AttemptOutcome.WITHDRAWN, 0, 0)
+        for assignment in [
+            assignment
+            for queue in self._queues
+            for assignment in list(queue)[1:]
+            if assignment.token == token
+        ]:
+            self._report(assignment, AttemptOutcome.WITHDRAWN, 0, 0)
 
     def discard(self, tokens: Collection[FencingToken]) -> None:
         """Drop attempts without reporting them."""
-        for slot, before in enumerate(self._queues):
-            queue = self._queues[slot] = deque(one for one in before if one.token not in tokens)
-            if queue and queue[0] is not before[0]:
-                self._begin(queue[0])
+        for slot, old_queue in enumerate(self._queues):
+            queue = self._queues[slot] = deque(
+                assignment for assignment in old_queue if assignment.token not in tokens
+            )
+            if queue and queue[0] is not old_queue[0]:
+                self._start(queue[0])
 
     def tokens(self) -> set[FencingToken]:
         """Return the tokens of all running and queued attempts."""
-        return {one.token for queue in self._queues for one in queue}
+        return {assignment.token for queue in self._queues for assignment in queue}
 
-    def nothing(self, *_: Any) -> tuple[()]:
+    def _noop(self, *_: Any) -> tuple[()]:
         """Stub for the progress, prefetch and lease methods."""
         return ()
 
-    running = waiting = set_deadline = nothing
+    running = waiting = set_deadline = _noop
 
 
-async def new_caller(joined: join_file.JoinFile, directory: Path) -> PeerClient:
+async def enroll_worker(invitation: join_file.JoinFile, directory: Path) -> PeerClient:
     """Enroll a worker named after `directory` and return its client."""
-    cluster_id, path = int(joined.cluster_id, 16), str(directory)
+    cluster_id, path = int(invitation.cluster_id, 16), str(directory)
     store_id = create_worker_dir(directory, directory.name, cluster_id)
-    await accept_invitation(path, joined)
+    await accept_invitation(path, invitation)
     local = LocalNode(
         cluster_id, store_id, directory.name, TlsConfig(read_trusted(path), read_certificate(path))
     )
     return PeerClient(local, FaultTable(local.name, None))
 
 
-def new_worker(caller: PeerClient, leaders: LeaderDiscovery, slot_count: int, task_s: float) -> AttachLoop:
+def new_worker(client: PeerClient, discovery: LeaderDiscovery, slot_count: int, task_s: float) -> AttachLoop:
     """Build a worker's Attach loop without starting it."""
 
     async def next_incarnation() -> int:
         return slots.loop.incarnation + 1
 
-    local, slots = caller.local, Slots(slot_count, task_s)
+    local, slots = client.local, FakeSlotCore(slot_count, task_s)
     node = NodeConfig(Path(), listen="127.0.0.1:9", slots=slot_count)
     config = ExecutorConfig(node, local.store_id, local.name, "worker", ("noop",))
-    transport, core = GrpcAttachTransport(caller), cast(SlotCore, slots)
+    transport, core = GrpcAttachTransport(client), cast(SlotCore, slots)
     slots.loop = AttachLoop(
-        config, 1, next_incarnation, leaders, transport, core, boottime_ms, lambda _: None
+        config, 1, next_incarnation, discovery, transport, core, boottime_ms, lambda _: None
     )
     return slots.loop
 
 
 async def main(path: Path, first: int, count: int, slot_count: int, task_s: float) -> None:
     """Run the workers until the process is stopped."""
-    joined = join_file.read(path)
+    invitation = join_file.read(path)
     with tempfile.TemporaryDirectory() as scratch:
-        callers = [
-            await new_caller(joined, Path(scratch, f"w{number}")) for number in range(first, first + count)
+        clients = [
+            await enroll_worker(invitation, Path(scratch, f"w{index}"))
+            for index in range(first, first + count)
         ]
-    addresses = [address for _, address in joined.addresses]
-    leaders = LeaderDiscovery(partial(watch_members, callers[0]), lambda: addresses, (), lambda _: None)
+    addresses = [address for _, address in invitation.addresses]
+    discovery = LeaderDiscovery(partial(watch_members, clients[0]), lambda: addresses, (), lambda _: None)
     async with asyncio.TaskGroup() as group:
-        group.create_task(leaders.run())
-        for caller in callers:
-            worker = new_worker(caller, leaders, slot_count, task_s)
+        group.create_task(discovery.run())
+        for client in clients:
+            worker = new_worker(client, discovery, slot_count, task_s)
             group.create_task(worker.run())
             while not worker.attached_to:  # noqa:ASYNC110  # one process cannot handle all handshakes together
                 await asyncio.sleep(0.005)

@@ -25,9 +25,19 @@ from raftctl import RaftdError, Submission
 
 log = logging.getLogger(__name__)
 
-_NO_OPTIONS = ["kind", "args", "payload", "array", "request_id", "client", "complete_output", "cron", "zone"]
-_NO_OPTIONS += ["stdout", "stderr", "literal_braces"]  # these apply only to programs
-OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _NO_OPTIONS}
+_EXCLUDED_FIELDS = [
+    "kind",
+    "args",
+    "payload",
+    "array",
+    "request_id",
+    "client",
+    "complete_output",
+    "cron",
+    "zone",
+]
+_EXCLUDED_FIELDS += ["stdout", "stderr", "literal_braces"]  # these apply only to programs
+OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _EXCLUDED_FIELDS}
 
 ConfigStore.instance().store(
     group="hydra/launcher",
@@ -55,44 +65,46 @@ class RaftLauncher(Launcher):
         """Run one job per list of overrides. Ctrl-C or a local error cancels the unfinished jobs."""
         setup_globals()
         configure_log(self._config.hydra.hydra_logging, self._config.hydra.verbose)
-        options = _checked(self._options)
-        configs = [self._config_of(*job) for job in enumerate(job_overrides, initial_job_idx)]
+        options = _validate_options(self._options)
+        configs = [self._load_job_config(*job) for job in enumerate(job_overrides, initial_job_idx)]
         state = Singleton.get_state()
         futures = []
-        with _connected(options) as client:
+        with _connect(options) as client:
             log.info("Launching %d jobs on the cluster", len(configs))
             try:
                 for config in configs:
                     job = config.hydra.job
                     log.info("\t#%d : %s", job.num, " ".join(filter_overrides(config.hydra.overrides.task)))
                     caller = client.with_options(**{"name": f"{job.name}#{job.num}", **options})
-                    futures.append(caller.call(_run, self._context, self._function, config, state))
-                return [_result_of(future, config) for future, config in zip(futures, configs, strict=True)]
+                    futures.append(caller.call(_run_on_node, self._context, self._function, config, state))
+                return [
+                    _wait_for_job(future, config) for future, config in zip(futures, configs, strict=True)
+                ]
             except BaseException:
                 client.cancel(*(future for future in futures if not future.done()))
                 raise
 
-    def _config_of(self, number: int, overrides: Sequence[str]) -> DictConfig:
+    def _load_job_config(self, job_index: int, overrides: Sequence[str]) -> DictConfig:
         config = self._context.config_loader.load_sweep_config(self._config, list(overrides))
         with open_dict(config):
-            config.hydra.job.id = config.hydra.job.num = number
+            config.hydra.job.id = config.hydra.job.num = job_index
         return config
 
 
-def _checked(options: dict[str, Any]) -> dict[str, Any]:
+def _validate_options(options: dict[str, Any]) -> dict[str, Any]:
     """Validate the options that are set and convert them to `Submission`'s field types."""
     if unknown := options.keys() - OPTIONS.keys():
         raise CompactHydraException(f"hydra.launcher has no option {min(unknown)}\ntry: {', '.join(OPTIONS)}")
-    given = {name: value for name, value in options.items() if value is not None}
+    values = {name: value for name, value in options.items() if value is not None}
     try:
-        submission = msgspec.convert({"kind": "python", **given}, Submission)
+        submission = msgspec.convert({"kind": "python", **values}, Submission)
     except msgspec.ValidationError as error:
         raise CompactHydraException(f"an option of hydra.launcher is invalid: {error}") from None
-    return {name: getattr(submission, name) for name in given}
+    return {name: getattr(submission, name) for name in values}
 
 
 @contextmanager
-def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
+def _connect(options: dict[str, Any]) -> Iterator[raftctl.Client]:
     """Yield a client. Fail early, without a traceback, if the cluster is unreachable or an option is invalid."""
     try:
         with raftctl.Client() as client:
@@ -103,7 +115,7 @@ def _connected(options: dict[str, Any]) -> Iterator[raftctl.Client]:
         raise CompactHydraException("\n".join((error.message, *getattr(error, "__notes__", ())))) from None
 
 
-def _run(context: HydraContext, function: TaskFunction, config: DictConfig, state: Any) -> JobReturn:
+def _run_on_node(context: HydraContext, function: TaskFunction, config: DictConfig, state: Any) -> JobReturn:
     """Run one job on a node."""
     Singleton.set_state(state)
     setup_globals()
@@ -118,19 +130,19 @@ def _run(context: HydraContext, function: TaskFunction, config: DictConfig, stat
                 raise
             return None
 
-    returned = run_job(job, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
+    result = run_job(job, config, "hydra.sweep.dir", "hydra.sweep.subdir", context)
     # Hydra catches the job's exception. Reading this property re-raises it, so that the task fails.
-    _ = returned.return_value
-    return returned
+    _ = result.return_value
+    return result
 
 
-def _result_of(future: raftctl.Future[JobReturn], config: DictConfig) -> JobReturn:
+def _wait_for_job(future: raftctl.Future[JobReturn], config: DictConfig) -> JobReturn:
     """Wait for a job. Like Hydra's basic launcher, return a failure to the sweeper instead of raising it."""
     try:
         return future.result()
     except (Exception, SystemExit) as error:
         hint = f"\ntry: raftctl logs {future.task_id}" if future.task_id else ""
         log.error("Job #%d failed: %s: %s%s", config.hydra.job.num, type(error).__name__, error, hint)
-        failed = JobReturn(overrides=list(config.hydra.overrides.task), status=JobStatus.FAILED)
-        failed.return_value = error
-        return failed
+        result = JobReturn(overrides=list(config.hydra.overrides.task), status=JobStatus.FAILED)
+        result.return_value = error
+        return result
