@@ -68,14 +68,18 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             **self.backend_kwargs,
             **{name: hints[name] for name in ("initializer", "initargs") if name in hints},
         }
-        self._executor = raftctl.RaftExecutor(**self._options)
+        self._start_executor()
         return count
+
+    def _start_executor(self) -> None:
+        self._executor = raftctl.RaftExecutor(**self._options)
+        self._pool = self._executor._pool  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
 
     def submit(
         self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
         """Run a batch and return its future. When the batch has ended, call `callback` with this future."""
-        is_local = self._executor._pool.caller._surroundings.is_local
+        is_local = self._pool.submitter.runtime_env.is_local
         with memmaps.in_calls(is_local=is_local):
             future = self._executor.submit(memmaps.joblib_batch, func, is_local)
         if callback is not None:
@@ -88,9 +92,9 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel all batches, also running ones, after an exception, a timeout or Ctrl-C."""
-        self._executor._pool.interrupt(stop_running=True)
+        self._pool.interrupt(stop_running=True)
         if ensure_ready:
-            self._executor = raftctl.RaftExecutor(**self._options)
+            self._start_executor()
 
     def terminate(self) -> None:
         """Shut the executor down. joblib calls this at the end of each `Parallel` call.

@@ -86,7 +86,7 @@ def _raise_outside_of_imports() -> None:
 def _outermost_import() -> FrameType | None:
     """Return the frame with which the current ``import`` statement has begun; None if nothing is being imported."""
     found: FrameType | None = None
-    frame: FrameType | None = sys._getframe()
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001  # documented API
     while frame is not None:
         if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
             found = frame

@@ -24,21 +24,18 @@ from raftctl.client.administration import Administration
 from raftctl.client.blobs.files import FileTransfers, task_error_context
 from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
-from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S, CallDriver
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
-from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.requests import new_request_id, set_request_age
-from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.history import AttemptHistory, read_history
+from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.task_output import read_output
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.channels import UnaryRpc
-from raftctl.client.routing.router import Router
-from raftctl.client.routing.sender import Sender
-from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
@@ -47,11 +44,8 @@ from raftd.scheduler.state.resources import new_needs
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-ListRequest = TypeVar("ListRequest", bound=pb.ListRequest | pb.ListJobsRequest)
 ChangeRequest = TypeVar("ChangeRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
-Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
 
-PAGE_SIZE = 500
 MAX_CONCURRENT_READS = 16
 PURGE_BATCH_SIZE = 2_000  # how many records one request deletes at most
 
@@ -80,19 +74,16 @@ class AsyncClient(Caller, FileTransfers):
     ) -> None:
         """Create a client. It connects with the first request. The arguments are those of `Client`."""
         endpoints = find_endpoints(cluster, address, token)
-        self._router = Router(endpoints)
-        self._sender = Sender(self._router, endpoints.timeout_s(timeout_s))
-        calls = CallDriver(self._sender, endpoints.title, max_in_flight, unreachable_timeout_s)
-        maps = MapRegistry(calls, self._sender, self.tasks, self._note, max_in_flight)
-        Caller.__init__(self, maps, RuntimeEnv(endpoints.state, endpoints.cluster))
-        FileTransfers.__init__(self, self._sender, calls.heard, calls.uploads)
+        self._connection = connection = Connection(endpoints, timeout_s, unreachable_timeout_s, max_in_flight)
+        self._router, self._sender = connection.router, connection.sender
+        Caller.__init__(self, connection.maps, connection.runtime_env)
+        FileTransfers.__init__(self, self._sender, connection.driver.heard, connection.keepalive)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.heading = endpoints.cluster or endpoints.name_in_file  # the same, but also from a join file
         self.title = endpoints.title
         self.place = endpoints.place
-        self._noted = ("", "")  # the task id and the request id that the word ``last`` means
-        self._watcher = Watcher(self._router, self._sender.timeout_s, calls.notice)
+        self._watcher = Watcher(self._router, self._sender.timeout_s, connection.driver.notifier)
 
     async def __aenter__(self) -> Self:
         return self
@@ -102,27 +93,10 @@ class AsyncClient(Caller, FileTransfers):
 
     async def close(self) -> None:
         """Close the connections. Unfinished futures fail with `ClientClosed`; only accepted tasks continue."""
-        self._save_last()
-        await self._maps.close()
-        await self._calls.close()
-        await self._router.close()
+        await self._connection.close()
 
     def _save_last(self) -> None:
-        if self._calls.latest != self._noted:
-            self._noted = self._calls.latest
-            last.save_submission(self.place, *self._noted)
-
-    def _note(self, accepted: m.Accepted) -> m.Accepted:
-        """Note what was submitted last: the first submission at once, the others when the client is closed."""
-        revived = f",{accepted.revived[0]}-{accepted.revived[-1]}" if accepted.revived else ""
-        self._calls.latest = latest = (
-            (accepted.task_id or accepted.task_ids[0]) + revived,
-            accepted.request_id,
-        )
-        if self._noted == ("", ""):
-            self._noted = latest
-            last.save_submission(self.place, *latest)
-        return accepted
+        self._connection.save_last()
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
@@ -159,31 +133,32 @@ class AsyncClient(Caller, FileTransfers):
     async def _submit_many(
         self, submissions: Sequence[m.Submission], timeout_s: float | None
     ) -> list[m.Accepted | Exception]:
-        messages, invalid, blobs = requests.encode_submissions(submissions, self._surroundings)
+        connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout_s)
+        messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
         try:
             if blobs:
-                await self._calls.shared_blobs.store(blobs)
-            answers = await self._calls.submit(messages, self._sender.resolve_timeout(timeout_s))
+                await connection.blobs.store(blobs)
+            answers = await connection.driver.submit(messages, timeout_s)
             if blobs and errors.BlobNotFound in map(type, answers):  # the environment may be lost
-                self._calls.shared_blobs.forget(blobs)
-                await self._calls.shared_blobs.store(blobs)
+                connection.blobs.forget(blobs)
+                await connection.blobs.store(blobs)
                 refused = {
                     at: one for at, one in enumerate(messages) if type(answers[at]) is errors.BlobNotFound
                 }
-                again = await self._calls.submit(refused.values(), self._sender.resolve_timeout(timeout_s))
+                again = await connection.driver.submit(refused.values(), timeout_s)
                 for at, answer in zip(refused, again, strict=True):
                     answers[at] = answer
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         for position in sorted(invalid):
             answers.insert(position, invalid[position])
-        if self._uploads.unsubmitted:
+        if connection.keepalive.unsubmitted:
             for submission, answer in zip(submissions, answers, strict=True):
                 if isinstance(answer, m.Accepted):
-                    self._uploads.mark_submitted(submission.files.values())
+                    connection.keepalive.mark_submitted(submission.files.values())
         for answer in reversed(answers):
             if isinstance(answer, m.Accepted):
-                self._note(answer)
+                connection.record_last(answer)
                 if submissions[-1].complete_output:  # the caller is going to read the output
                     self._router.connect_output()
                 break
@@ -195,12 +170,14 @@ class AsyncClient(Caller, FileTransfers):
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
-        blobs, failed = self._surroundings.add_to_all(messages, [task.submission for task in graph.tasks])
+        blobs, failed = self._connection.runtime_env.add_to_all(
+            messages, [task.submission for task in graph.tasks]
+        )
         for error in failed.values():
             raise error
-        self._calls.shared_blobs.forget(blobs)  # they may be lost, and a graph is too large to send it twice
+        self._connection.blobs.forget(blobs)  # they may be lost, and a graph is too large to send it twice
         try:
-            await self._calls.shared_blobs.store(blobs)
+            await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         answer = await self._sender.call(
@@ -210,10 +187,10 @@ class AsyncClient(Caller, FileTransfers):
             lambda request: set_request_age(request.graph),
         )
         accepted = wire.unwrap_reply(answer.reply)
-        self._uploads.mark_submitted(
+        self._connection.keepalive.mark_submitted(
             digest for task in graph.tasks for digest in task.submission.files.values()
         )
-        return self._note(accepted)
+        return self._connection.record_last(accepted)
 
     async def retry(
         self, ident: str, *, failed_only: bool = False, mem: str = "", request_id: str = ""
@@ -245,7 +222,7 @@ class AsyncClient(Caller, FileTransfers):
             pb.RetryRequest(items=[item]),
             before_send=lambda request: set_request_age(request.items[0]),
         )
-        return self._note(wire.unwrap_reply(answer.replies[0]))
+        return self._connection.record_last(wire.unwrap_reply(answer.replies[0]))
 
     async def purge(
         self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
@@ -405,7 +382,7 @@ class AsyncClient(Caller, FileTransfers):
         """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
         if job_id:
             request = pb.ListRequest(job_id=job_id, as_submitted=True)
-            pages = [page async for page in self._pages(lambda s: s.scheduler.List, request, None)]
+            pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.List, request)]
             tasks = [task for page in pages for task in wire.decode_tasks(page)]
             return tasks, min(page.read.applied_index for page in pages)
         limit = asyncio.Semaphore(MAX_CONCURRENT_READS)
@@ -473,7 +450,7 @@ class AsyncClient(Caller, FileTransfers):
         request = pb.ListJobsRequest(
             unfinished=unfinished, owner=owner, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
         )
-        async with aclosing(self._pages(lambda s: s.scheduler.ListJobs, request, limit)) as pages:
+        async with aclosing(paginate(self._sender, lambda s: s.scheduler.ListJobs, request, limit)) as pages:
             async for page in pages:
                 for message in page.jobs:
                     yield wire.decode_job(message, page.read)
@@ -557,28 +534,11 @@ class AsyncClient(Caller, FileTransfers):
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale or source is not None),
         )
-        async with aclosing(self._pages(lambda s: s.scheduler.List, request, limit, source)) as pages:
+        pages = paginate(source or self._sender, lambda s: s.scheduler.List, request, limit)
+        async with aclosing(pages):
             async for page in pages:
                 for task in wire.decode_tasks(page):
                     yield task
-
-    async def _pages(
-        self,
-        pick: UnaryRpc[ListRequest, Page],
-        request: ListRequest,
-        left: int | None,
-        source: FollowerReads | None = None,
-    ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of a list, with at most `left` tasks or jobs in all. None means no limit."""
-        while left is None or left > 0:
-            request.page_size = PAGE_SIZE if left is None else min(left, PAGE_SIZE)
-            page = await (self._sender.call(pick, request) if source is None else source.call(pick, request))
-            yield page
-            if not page.next_page_token:
-                return
-            request.page_token = page.next_page_token
-            if left is not None:
-                left -= len(page.tasks if isinstance(page, pb.ListResponse) else page.jobs)
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the state of the cluster: nodes, running tasks, queue.

@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 from raftctl.base.arguments import validate_call
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.calls.interpreters import end_interpreters
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
+from raftctl.client.connection import get_connection
 from raftctl.client.errors import ClientClosed, ClusterLost, RaftdError
 from raftctl.client.models import Backoff, Dependency
 from raftctl.client.pickling import function_name
@@ -230,15 +231,15 @@ class RaftExecutor(concurrent.futures.Executor):
         is_plain = type(self).submit is RaftExecutor.submit
         if is_plain and self._pool.is_named and all(value is None for value in further.values()):
             until_s = None if timeout is None else time.monotonic() + timeout
-            rows = self._pool.caller._as_job(fn, zip(*iterables, strict=False))
+            rows = self._pool.submitter.prepare_map(fn, zip(*iterables, strict=False))
             if isinstance(rows, NamedMap):
                 futures = self._pool.submit_job(rows, timeout)
                 results = _results_of(rows, futures[::-1], until_s)
                 return iter_with_progress(results, CallProgress(futures)) if progress else results
             iterables = list(zip(*rows, strict=True))
-        with self._pool.caller._batch():
+        with self._pool.submitter.batch():
             chunks = self._pool.chunks(fn) if may_share and is_plain else None
-            mapping = _Mapping(self, chunks, progress)
+            mapping = _Mapping(self, self._pool, chunks, progress)
             try:
                 results = mapping.kept_with(mapping.map(fn, *iterables, timeout=timeout, **further))
             finally:
@@ -274,8 +275,11 @@ class RaftExecutor(concurrent.futures.Executor):
 class _Mapping(concurrent.futures.Executor):
     """Submits the calls of one ``Executor.map``, in chunks if possible. Can record the futures, which ``map`` hides."""
 
-    def __init__(self, executor: RaftExecutor, chunks: ChunkDriver | None, is_recording: bool) -> None:
+    def __init__(
+        self, executor: RaftExecutor, pool: _Pool, chunks: ChunkDriver | None, is_recording: bool
+    ) -> None:
         self._executor = executor
+        self._pool = pool
         self._chunks = chunks
         self._futures: list[Any] | None = [] if is_recording else None
 
@@ -284,7 +288,7 @@ class _Mapping(concurrent.futures.Executor):
     ) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T]
         if self._chunks is not None and (member := self._chunks.member(args)) is not None:
-            future = self._executor._pool.admit(member)
+            future = self._pool.admit(member)
             self._chunks.add(member)
         else:
             future = self._executor.submit(fn, *args, **kwargs)
@@ -334,16 +338,17 @@ class _Pool:
         self._client = Client(
             endpoints, unreachable_timeout_s=unreachable_timeout_s, max_in_flight=max_in_flight
         )
+        self._connection = get_connection(self._client)
         try:
             if (project := options.pop("project", None)) is not None:
                 files = self._client.upload_project(project)
                 self._client.blob_keep(*files.values())
                 options["files"] = {**options.get("files", {}), **files}
-            self.caller = self._client.with_options(**options)
+            self.submitter = self._connection.create_submitter(**options)
         except BaseException:
             self._client.close()
             raise
-        self._client._calls.on_lost = self._break
+        self._connection.driver.on_lost = self._break
         self._changed = threading.Condition()
         self._under_way: set[Future[Any]] = set()
         self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
@@ -368,10 +373,9 @@ class _Pool:
 
     def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
         """See `RaftExecutor.submit`."""
-        call = self.caller._prepare(fn, args, kwargs)
-        future: Future[T] = self.admit(call.future)
-        self.caller._send(call)
-        return future
+        call = self.submitter.prepare(fn, args, kwargs)
+        self.admit(call.future)
+        return self.submitter.send(call)
 
     def slot_count(self) -> int:
         """Return how many slots the nodes have that are up; 0 after `shut_down`."""
@@ -380,7 +384,7 @@ class _Pool:
 
     def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
         """Submit a named map, and return its futures. Raises like `RaftExecutor.submit`, or the cluster's refusal."""
-        self._client._calls.home.check()
+        self._connection.fork_guard.check()
         try:
             with self._changed:
                 futures = [self.admit(future) for future in job.futures]
@@ -393,16 +397,16 @@ class _Pool:
 
     def chunks(self, fn: Callable[..., Any]) -> ChunkDriver | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
-        if not self.caller._can_share_tasks:
+        if not self.submitter.allows_chunking:
             return None
-        function = self.caller._prepare(fn, (), {})
+        function = self.submitter.prepare(fn, (), {})
         if function.future.done():  # it cannot be pickled, which each call reports
             return None
-        return ChunkDriver(self._client._calls, function, self._max_in_flight)
+        return ChunkDriver(self._connection.driver, function, self._max_in_flight)
 
     def admit(self, future: Future[T]) -> Future[T]:
         """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
-        self._client._calls.home.check()
+        self._connection.fork_guard.check()
         with self._changed:
             if self._broken is not None:
                 raise copy.copy(self._broken) from self._broken.__cause__
@@ -415,7 +419,7 @@ class _Pool:
             if self._client_id and self._reporting is None:
                 self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
                 self._reporting.start()
-        future._on_end(self._forget)
+        add_inline_callback(future, self._forget)
         return future
 
     def _report(self) -> None:
@@ -431,7 +435,7 @@ class _Pool:
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. Close the client when the last call has ended."""
-        if not self._client._calls.home.is_owner:
+        if not self._connection.fork_guard.is_owner:
             return  # this process is a fork, and the calls belong to the parent process
         with self._changed:
             self._shut = True
@@ -445,7 +449,7 @@ class _Pool:
 
         After `interrupt`, return at once.
         """
-        if self._interrupted or not self._client._calls.home.is_owner:
+        if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         with self._changed:
             self._changed.wait_for(lambda: not self._under_way)
@@ -453,11 +457,11 @@ class _Pool:
         closing = self._closing
         if closing is not None and closing is not threading.current_thread():
             closing.join()
-            self._client._calls.join(None)  # callbacks may still be saving results
+            self._connection.driver.join(None)  # callbacks may still be saving results
 
     def interrupt(self, *, stop_running: bool = False) -> None:
         """After Ctrl-C: cancel the calls that have not started, and stop those that run or say how to do it."""
-        if self._interrupted or not self._client._calls.home.is_owner:
+        if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
         self._interrupted = True
@@ -508,7 +512,7 @@ class _Pool:
             and not (self._interrupted or isinstance(self._broken, ClusterLost))
         ):
             try:
-                self._client._thread.run(end_interpreters(self._client._async._sender, self._setup.program))
+                self._connection.thread.run(end_interpreters(self._connection.sender, self._setup.program))
             except RaftdError as error:
                 log.warning(
                     "the processes of an executor may not have closed their files: %s\ntry: %s",
@@ -565,7 +569,7 @@ def wait_at_exit() -> None:
 
 try:
     # As in a process pool, wait before all exit handlers: they may read results, or delete what the calls need.
-    threading._register_atexit(wait_at_exit)  # type: ignore[attr-defined]  # it is private
+    threading._register_atexit(wait_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001  # no public equivalent
 except RuntimeError:  # the main thread has ended already
     atexit.register(wait_at_exit)
 

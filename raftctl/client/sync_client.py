@@ -19,6 +19,7 @@ from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, wait_all
 from raftctl.client.calls.progress import CallProgress, show_progress
+from raftctl.client.connection import get_connection
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -159,8 +160,9 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
-        super().__init__(self._async._maps, self._async._surroundings)
-        self._calls.attach(self._thread.loop)
+        self._connection = get_connection(self._async)
+        self._connection.attach(self._thread)
+        super().__init__(self._connection.maps, self._connection.runtime_env)
         self.admin = BlockingAdministration(self._async.admin, self._thread)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
@@ -175,7 +177,7 @@ class Client(Caller, _Blocking[AsyncClient]):
 
         Does nothing in a fork of the process that created the client.
         """
-        self._thread.close(self._async.close, self._calls.join)
+        self._thread.close(self._connection.close, self._connection.driver.join)
 
     submit = _waiting(AsyncClient.submit)
     submit_many = _waiting(AsyncClient.submit_many)

@@ -70,7 +70,7 @@ class LocalCluster:
         self.name = f"local-{secrets.token_hex(4)}"
         self._fork_guard = ForkGuard()
         self._size = nodes
-        _open_clusters.add(self)
+        _open_clusters[self] = self._fork_guard
         try:
             options = UpOptions(size=nodes, slots=slots, allow=kinds)
             _run_sync(Launcher(ClusterDirectory(self.name), timeout_s).up(options))
@@ -116,7 +116,7 @@ class LocalCluster:
             return
         _run_sync(Launcher(ClusterDirectory(self.name)).down(purge=True))
         # Unregister last, so that `_close_all` retries if Ctrl-C interrupts `down`.
-        _open_clusters.discard(self)
+        _open_clusters.pop(self, None)
 
 
 def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -138,12 +138,12 @@ def _has_running_loop() -> bool:
         return False
 
 
-_open_clusters: set[LocalCluster] = set()
+_open_clusters: dict[LocalCluster, ForkGuard] = {}
 
 
 @atexit.register
 def _close_all() -> None:
-    if any(cluster._fork_guard.is_owner for cluster in _open_clusters):
+    if any(guard.is_owner for guard in _open_clusters.values()):
         wait_at_exit()  # open executors may still need the cluster for pending calls
     for cluster in list(_open_clusters):
         cluster.close()

@@ -16,7 +16,7 @@ from raftctl.client import errors, parts, pickling
 from raftctl.client.calls.chunk_core import ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.futures import Future, add_inline_callback
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 
@@ -120,7 +120,7 @@ class ChunkDriver:
         task = self._latest = Future[Any](self._calls)
         for member in members:
             member.task = task
-        task._on_end(lambda ended: self._calls.soon(partial(self._ended, ended, members)))
+        add_inline_callback(task, lambda ended: self._calls.soon(partial(self._ended, ended, members)))
         if self.is_cancelled:
             task.cancel()
         elif self._lost is not None:

@@ -21,19 +21,17 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
 from raftctl.client import errors, pickling
-from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
+from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
-from raftctl.client.calls.shared_blobs import CallBlobStore, CallStore
 from raftctl.client.models import Accepted
-from raftctl.client.process.identity import ForkGuard
+from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
-from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings
@@ -45,9 +43,6 @@ T = TypeVar("T")
 JOIN_TIMEOUT_S = 5.0  # how long a client that is closed waits for callbacks, because one may never return
 MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 2.0
-MAX_CONCURRENT_TRANSFERS = 8
 CANCEL_BATCH_SIZE = 10_000  # the most that nodes accept
 MIN_EXPIRY_INTERVAL_S = 0.02  # look for requests whose timeout has passed at most this often
 FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
@@ -63,20 +58,24 @@ class CallDriver:
         unreachable_timeout_s: if no node answers for this many seconds, all futures fail.
     """
 
-    def __init__(self, sender: Sender, title: str, max_in_flight: int, unreachable_timeout_s: float) -> None:
-        self.home = ForkGuard()
+    def __init__(
+        self,
+        sender: Sender,
+        blobs: CallBlobStore,
+        on_finished: Callable[[Call, pb.TaskEnd], None],
+        title: str,
+        max_in_flight: int,
+        unreachable_timeout_s: float,
+    ) -> None:
         self._sender = sender
+        self.blobs = blobs
+        self._on_finished = on_finished
         self._title = title
-        self.uploads = BlobKeepalive(sender)
-        self._store = CallStore(sender, self.heard, self.uploads)
-        self.shared_blobs = CallBlobStore(
-            self.uploads, lambda *blob: self._in_turn(partial(self._store.put_hashed, *blob))
-        )
-        self._core = CallCore(max_in_flight, self.shared_blobs.are_stored, lambda: random.uniform(0.5, 1.5))
+        self._core = CallCore(max_in_flight, self.blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._stream = RunStream(sender.router, self)
-        self.notice = WaitNotifier(sender.router, self.failed)
+        self.notifier = WaitNotifier(sender.router, self.failed)
         self._unreachable_timeout_s = unreachable_timeout_s
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
         self._completer = Completer()
         self._inbox: deque[Call] = deque()  # calls from all threads that the core does not know yet
         self._is_woken = False  # whether the event loop is going to run `_take_inbox`
@@ -87,16 +86,14 @@ class CallDriver:
         self._to_cancel: list[str] = []  # ids of tasks to cancel
         self._cancelling: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()  # set whenever a call may have ended
-        self._blobs = asyncio.Semaphore(MAX_CONCURRENT_TRANSFERS)
         self._closed = False
         self._explained: set[frozenset[tuple[str, str]]] = set()  # see `note_python`
         self._ending = threading.RLock()  # held so that no call starts while `close` runs
-        self.latest = ("", "")  # what this client has submitted last: the id of the task, and its request id
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._stream.write(action.message),
             call_core.UploadBlobs: lambda action: self._start_transfer(self._upload(action.calls)),
-            call_core.InvalidateBlobs: lambda action: self.shared_blobs.forget(action.digests),
+            call_core.InvalidateBlobs: lambda action: self.blobs.forget(action.digests),
             call_core.ReportStatus: self._report,
             call_core.FinishCall: self._end_call,
             call_core.Resolve: lambda action: self._answer(action.operation, action.outcome),
@@ -114,36 +111,30 @@ class CallDriver:
         state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} under way"
         return f"{self._title}: {state}"
 
-    def attach(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Set the event loop. If this is not called, use the loop that runs when the user first submits a function."""
-        self._loop = loop
-
     def start(self, call: Call) -> None:
         """Send a call, after the futures among its arguments have ended. Returns at once; safe to call from any thread.
 
         Raises RaftdError in a fork of the process that created the client.
         """
-        self.home.check()
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
-        if asyncio._get_running_loop() is self._loop:
-            call.future._bind_to_thread()
-        self._enqueue(call, self._loop)
+        if self.loop is None:
+            self.loop = asyncio.get_running_loop()
+        if asyncio._get_running_loop() is self.loop:  # noqa: SLF001  # the variant that never raises
+            futures.bind_to_thread(call.future)
+        self._enqueue(call, self.loop)
 
     def adopt(self, others: Iterable[Future[Any]]) -> bool:
         """Do what `start` does, for futures that have no `Call`. Return whether this thread runs the event loop."""
-        self.home.check()
-        self._loop = self._loop or asyncio.get_running_loop()
-        is_on_loop = asyncio._get_running_loop() is self._loop
+        self.loop = self.loop or asyncio.get_running_loop()
+        is_on_loop = asyncio._get_running_loop() is self.loop  # noqa: SLF001  # the variant that never raises
         for future in others if is_on_loop else ():
-            future._bind_to_thread()
+            futures.bind_to_thread(future)
         return is_on_loop
 
     def soon(self, step: Callable[[], object]) -> None:
         """Run a function on the event loop, if there is one. Safe to call from any thread."""
-        if self._loop is not None:
+        if self.loop is not None:
             with contextlib.suppress(RuntimeError):  # the client and its loop are closed
-                self._loop.call_soon_threadsafe(step)
+                self.loop.call_soon_threadsafe(step)
 
     def _enqueue(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
         with self._ending:
@@ -238,9 +229,8 @@ class CallDriver:
         finally:  # also after Ctrl-C: every future must end
             self._give_up(_closed_before)
             stopped = self._stop()
-            self.notice.close()
+            self.notifier.close()
             self._completer.close()
-            await self.uploads.close()
         for task in stopped:
             with contextlib.suppress(asyncio.CancelledError, errors.RaftdError):
                 await task
@@ -259,9 +249,7 @@ class CallDriver:
         if unended is None:
             self._completer.run(partial(self._add_values, call, loop))
         else:
-            # `unended.add_done_callback` would run `ended` on the thread for the user's callbacks, and a slow callback
-            # would delay this call.
-            concurrent.futures.Future.add_done_callback(unended, ended)
+            futures.add_inline_callback(unended, ended)
 
     def _add_values(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
         """Replace the futures among a call's arguments by their results, and send the call.
@@ -285,7 +273,7 @@ class CallDriver:
         while self._stream.has_room and (actions := self._core.send(self._now_s())):
             self._carry_out(actions)
         if self._core.is_idle:
-            self.notice.end_calls()
+            self.notifier.end_calls()
         else:
             self._stream.start()
         self._changed.set()
@@ -304,7 +292,7 @@ class CallDriver:
         first = calls[0]
         blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
         try:
-            await self._until_answered(partial(self.shared_blobs.store, blobs))
+            await self._retry(partial(self.blobs.store, blobs))
         except Exception as error:  # of any type: otherwise the future would never end
             for call in calls:
                 self._core.remove(call)
@@ -315,7 +303,7 @@ class CallDriver:
         # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
         asyncio.get_running_loop().call_soon(self.send)
 
-    async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _retry(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request until the cluster answers.
 
         Raises:
@@ -324,24 +312,17 @@ class CallDriver:
             RaftdError: a node has refused the request, and would refuse a repetition too.
         """
         since_s = self._now_s()
-        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
-        while True:
-            try:
-                answer = await ask()
-            except errors.DiskFull:
-                raise
-            except errors.Unavailable as error:
-                if self._now_s() - max(since_s, self._heard_at_s) >= self._unreachable_timeout_s:
-                    raise self._fail_all(error) from error
-            else:
-                self.heard()
-                return answer
-            await asyncio.sleep(pause.next_delay())
 
-    async def _in_turn(self, transfer: Callable[[], Awaitable[T]]) -> T:
-        """Transfer a blob, but at most MAX_CONCURRENT_TRANSFERS at the same time. Otherwise they could be slow and time out."""
-        async with self._blobs:
-            return await transfer()
+        def should_retry(error: errors.RaftdError) -> bool:
+            if not isinstance(error, errors.Unavailable) or isinstance(error, errors.DiskFull):
+                return False
+            if self._now_s() - max(since_s, self._heard_at_s) >= self._unreachable_timeout_s:
+                raise self._fail_all(error) from error
+            return True
+
+        result = await retry(ask, should_retry)
+        self.heard()
+        return result
 
     def _now_s(self) -> float:
         return asyncio.get_running_loop().time()
@@ -373,9 +354,7 @@ class CallDriver:
                 request = pb.CancelRequest(ids=self._to_cancel[:CANCEL_BATCH_SIZE])
                 del self._to_cancel[:CANCEL_BATCH_SIZE]
                 with contextlib.suppress(errors.ClusterLost):  # every future has failed already
-                    await self._until_answered(
-                        partial(self._sender.call, lambda s: s.scheduler.Cancel, request)
-                    )
+                    await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
         finally:
             if self._cancelling is asyncio.current_task():
                 self._cancelling = None
@@ -433,7 +412,7 @@ class CallDriver:
         # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
         # task, for example the call itself. So tell it only now, when the cluster has accepted the call. Earlier, the
         # node might have started an unrelated task. Short calls need no notice: they end before they are reported.
-        self.notice.begin_calls()
+        self.notifier.begin_calls()
 
     def note_python(self, task_id: str, template: pb.Submission) -> None:
         """Print a note if no node has the Python for an accepted call. Ask once for each set of required labels."""
@@ -457,9 +436,7 @@ class CallDriver:
 
     def _end_call(self, action: call_core.FinishCall) -> None:
         """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
-        self.latest = action.end.task_id, action.end.request_id
-        if self.uploads.unsubmitted:
-            self.uploads.mark_submitted(action.call.template.files.values())
+        self._on_finished(action.call, action.end)
         if action.call.stage is Stage.FETCHING:
             self._start_transfer(self._fetch(action.call, action.end))
         else:
@@ -479,13 +456,9 @@ class CallDriver:
         """Complete a future with an error. Call this on the event loop."""
         self._completer.fail(future, error)
 
-    async def fetch(self, digest: str, size_bytes: int) -> bytes:
-        """Return a result that was stored as a blob. Raises like `Client.blob_get`."""
-        return await self._in_turn(partial(self._store.blob_get, digest, size_bytes=size_bytes))
-
     async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
         try:
-            data = await self._until_answered(partial(self.fetch, end.blob.digest, end.blob.size_bytes))
+            data = await self._retry(partial(self.blobs.fetch, end.blob.digest, end.blob.size_bytes))
         except Exception as error:  # of any type: otherwise the future would never end
             self._completer.fail(call.future, error)
         else:
@@ -533,7 +506,7 @@ class CallDriver:
         for submitted in self._core.remove_all():
             self._answer(submitted, because(submitted))
         self._expire_at(math.inf)
-        self.notice.end_calls()
+        self.notifier.end_calls()
 
 
 def _closed_before(submitted: Call | Request) -> errors.ClientClosed:

@@ -4,6 +4,8 @@
 It can also be awaited.
 """
 
+# ruff: noqa: SLF001  # the functions here would be methods of `Future` if that class were not public
+
 from __future__ import annotations
 
 import asyncio
@@ -23,6 +25,9 @@ from raftd.scheduler.state.resources import MISSING_ON
 from raftd.tasks import call_warnings
 
 T = TypeVar("T")
+
+add_inline_callback = concurrent.futures.Future.add_done_callback
+"""Add an internal callback that bypasses the callback thread. It may run on the event loop, so it must not block."""
 
 
 class FutureOwner(Protocol):
@@ -80,13 +85,6 @@ class Future(concurrent.futures.Future[T]):
             fn = partial(self._owner.call_back, fn)
         super().add_done_callback(fn)
 
-    def _on_end(self, notice: Callable[[concurrent.futures.Future[T]], object]) -> None:
-        """Like `add_done_callback`, but only for use inside the client.
-
-        `notice` may run on the client's event loop, so it must not block.
-        """
-        super().add_done_callback(notice)
-
     def __await__(self) -> Generator[Any, None, T]:
         return self._awaited().__await__()
 
@@ -103,7 +101,7 @@ class Future(concurrent.futures.Future[T]):
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
                 loop.call_soon_threadsafe(_wake, ended)
 
-        self._on_end(wake)
+        add_inline_callback(self, wake)
         try:
             await ended
         except asyncio.CancelledError:
@@ -141,10 +139,6 @@ class Future(concurrent.futures.Future[T]):
     def error(self) -> BaseException | None:
         """The exception of a call that has failed; otherwise None. Unlike `exception`, this never waits or raises."""
         return self._exception
-
-    def _bind_to_thread(self) -> None:
-        """Remember that this thread's event loop receives the result, so that `result` refuses to block this thread."""
-        self._loop_thread = threading.get_ident()
 
     def _refuse_to_block(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
@@ -203,7 +197,7 @@ async def iter_completed(
                 loop.call_soon_threadsafe(wake)
 
     for future in waiting:
-        future._on_end(end)
+        add_inline_callback(future, end)
     deadline = None if timeout_s is None else loop.time() + timeout_s
     while waiting:
         while not ended:
@@ -314,6 +308,11 @@ class Completer:
             except BaseException:  # also SystemExit: this thread must continue for the other futures
                 log.exception("a callback of a future failed")
             del step  # `step` contains a result: free its memory before waiting for the next step
+
+
+def bind_to_thread(future: Future[Any]) -> None:
+    """Record that this thread's event loop completes the future, so that `result` raises instead of deadlocking."""
+    future._loop_thread = threading.get_ident()
 
 
 def mark_running(future: Future[Any]) -> None:

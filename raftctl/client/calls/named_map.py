@@ -13,27 +13,27 @@ import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client import errors, wire
 from raftctl.client.calls import futures
-from raftctl.client.calls.driver import FIRST_PAUSE_S, LONGEST_PAUSE_S, MAX_IN_FLIGHT, CallDriver
+from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
+from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
+from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
+from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
-from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
 
 log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
-
-T = TypeVar("T")
 
 
 class MapRegistry:
@@ -49,24 +49,30 @@ class MapRegistry:
         self,
         calls: CallDriver,
         sender: Sender,
-        tasks: Callable[..., AsyncGenerator[Task, None]],
-        note: Callable[[Accepted], object],
+        fork_guard: ForkGuard,
+        on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
     ) -> None:
         self.calls = calls
         self.sender = sender
-        self.tasks = tasks
-        self.note = note
-        self.watcher = Watcher(sender.router, sender.timeout_s, calls.notice)
+        self.fork_guard = fork_guard
+        self.on_accepted = on_accepted
+        self.watcher = Watcher(sender.router, sender.timeout_s, calls.notifier)
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.following: dict[NamedMap, asyncio.Task[None]] = {}
         self.is_closed = False
+
+    async def list_tasks(self, request: pb.ListRequest) -> AsyncGenerator[Task, None]:
+        """Yield the matching tasks."""
+        async for page in paginate(self.sender, lambda s: s.scheduler.List, request):
+            for task in wire.decode_tasks(page):
+                yield task
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
         by_mark: dict[str, list[Task]] = {}
         newest = ""
-        async for task in self.tasks(name=name, owner=owner):
+        async for task in self.list_tasks(pb.ListRequest(name=name, owner=owner)):
             mark = next((one for one in task.files if one.startswith(MAP_INPUT)), "")
             if mark and (task.name, task.owner) == (name, owner):  # an empty filter selects all tasks
                 by_mark.setdefault(mark, []).append(task)
@@ -129,6 +135,7 @@ class NamedMap:
 
     def submit(self, timeout_s: float | None = None) -> None:
         """Submit the job. Outside of the client's event loop, wait until it is accepted, and raise a refusal."""
+        self._maps.fork_guard.check()
         if self._calls.adopt(self.futures):
             self._start(self._submit)
         else:
@@ -145,6 +152,7 @@ class NamedMap:
 
     def resume(self, tasks: list[Task]) -> None:
         """Follow the tasks of an earlier map, which are in ascending order. Call this on the event loop."""
+        self._maps.fork_guard.check()
         self._calls.adopt(self.futures)
         for task in tasks:
             self._open[task.array_index or 0].task_id = task.task_id
@@ -219,10 +227,9 @@ class NamedMap:
             self._accepted.set_exception(error)
 
     async def _submit(self) -> None:
-        accepted = await self._until_answered(self._send)
-        self._maps.note(accepted)
+        accepted = await retry(self._send, self._should_retry)
+        self._maps.on_accepted(accepted, self._message)
         self._calls.note_python(accepted.task_ids[0], self._message)
-        self._calls.uploads.mark_submitted(self._message.files.values())
         self._job_id, self._blobs = accepted.job_id, {}
         for index, future in self._open.items():
             future.task_id = accepted.task_ids[index]
@@ -231,7 +238,7 @@ class NamedMap:
 
     async def _send(self) -> Accepted:
         message = self._message
-        await self._calls.shared_blobs.store(self._blobs)
+        await self._calls.blobs.store(self._blobs)
         if not self._open and not message.request_id:
             raise errors.TaskCancelled(f"the map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
@@ -259,7 +266,7 @@ class NamedMap:
     async def _follow(self, about: WatchFilter) -> None:
         """Complete the futures of these tasks. Return when all have ended, or no future is left."""
         while self._open:
-            unended, index = await self._until_answered(partial(self._read, about))
+            unended, index = await retry(partial(self._read, about), self._should_retry)
             if not unended:
                 return
             async with contextlib.aclosing(self._maps.watcher.watch(index + 1, about)) as batches:
@@ -275,7 +282,9 @@ class NamedMap:
         """Take these tasks as they are now. Return those that have not ended, and the log index of the first answer."""
         unended, index = set(), 0
         with contextlib.suppress(errors.JobNotFound):  # all records were deleted, which `_end` reports
-            async for task in self._maps.tasks(job_id=about.job_id, task_ids=about.task_ids or None):
+            async for task in self._maps.list_tasks(
+                pb.ListRequest(job_id=about.job_id, task_ids=about.task_ids)
+            ):
                 assert task.read is not None
                 index = index or task.read.applied_index
                 self._take(task)
@@ -316,24 +325,21 @@ class NamedMap:
 
     async def _fetch(self, future: Future[Any], end: pb.TaskEnd, blob: BlobRef) -> None:
         try:
-            data = await self._until_answered(partial(self._calls.fetch, blob.digest, blob.size_bytes))
+            data = await retry(
+                partial(self._calls.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry
+            )
         except errors.RaftdError as error:
             self._calls.fail(future, error)
         else:
             self._calls.complete(future, end, data)
         self._fetching.remove(future)
 
-    async def _until_answered(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request without a time limit, as long as it can succeed later."""
-        pause = ExponentialBackoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
-        while True:
-            try:
-                return await ask()
-            except (errors.DiskFull, errors.MajorityLost):
-                raise
-            except (errors.Unavailable, errors.QueueFull, errors.Overloaded) as error:
-                self._warn(error.message)
-            await asyncio.sleep(pause.next_delay())
+    def _should_retry(self, error: errors.RaftdError) -> bool:
+        is_transient = isinstance(error, errors.Unavailable | errors.QueueFull | errors.Overloaded)
+        if not is_transient or isinstance(error, errors.DiskFull | errors.MajorityLost):
+            return False
+        self._warn(error.message)
+        return True
 
     def _warn(self, why: str | None) -> None:
         """Say once why the map waits. None means that the cluster has answered again."""

@@ -24,7 +24,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.errors import ClusterLost
 from raftctl.client.pickling import RemoteTraceback
 
@@ -122,7 +122,7 @@ class CallProgress:
         self._lost: list[None] = []  # the same for calls whose end is unknown
         self._line = TaskProgress(pluralize(self._total, "call"), self._total)
         for future in futures:
-            future._on_end(self._note_end)
+            add_inline_callback(future, self._note_end)
 
     def _note_end(self, future: concurrent.futures.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()

@@ -51,7 +51,7 @@ class ForkGuard:
 
     def check(self) -> None:
         """Raise RaftdError if this process is a fork of the process that created the client."""
-        if not self.is_owner:
+        if os.getpid() != self._pid:
             raise errors.RaftdError(
                 f"a client cannot be used after fork(): this client was created in process {self._pid}",
                 "create a client in the child process",

@@ -207,7 +207,7 @@ def interpreter_options() -> tuple[str, ...]:
             implied[warning] = False  # leave out only one: the user may have set the same filter
         else:
             options.append(f"-W{warning}")
-    further = dict(sys._xoptions)
+    further = dict(sys._xoptions)  # noqa: SLF001  # documented API
     if flags.dev_mode:
         further["dev"] = True
     if flags.warn_default_encoding:

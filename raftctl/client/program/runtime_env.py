@@ -351,7 +351,7 @@ class RuntimeEnv:
         Raises:
             InvalidRequest: see `add_to_all`.
         """
-        found = self._of(_options_of(submission))._found()
+        found = self._of(_options_of(submission)).capture()
         return "" if _has_own_directory(submission) else found.cwd
 
     def shared_root(self, directory: str) -> str:
@@ -400,7 +400,7 @@ class RuntimeEnv:
         main = MAIN_TRACKER.refresh() if is_function else None
         seen = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
         if seen != self._seen:
-            found = self._found()
+            found = self.capture()
             found.main = options.setup.add_to(main) if main and options.setup else main
             if limits is not None:
                 found.umask, found.limits = limits
@@ -448,7 +448,7 @@ class RuntimeEnv:
             blobs[found.modules] = modules
         return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=found.cwd)
 
-    def _found(self) -> Surroundings:
+    def capture(self) -> Surroundings:
         """Return the directory and the environment for the tasks, without modules."""
         options = self._options
         own, *further = (

@@ -119,7 +119,7 @@ async def resolve(
         if not word:  # usually a shell variable that is not set
             raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
         if word == LAST:
-            client._save_last()
+            client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             found.append(await (_last_job if prefer_jobs else _last_submitted)(client, stale=stale))
         elif span := _RANGE.fullmatch(word):
             found += map(Resolution, _range(span, "j" if prefer_jobs else "t"))

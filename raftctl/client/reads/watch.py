@@ -19,6 +19,7 @@ from raftctl.client.models import Job, Task, WatchBatch
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
+from raftctl.client.routing.retry import retry
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
@@ -204,7 +205,7 @@ class Watcher:
         async with contextlib.aclosing(self._changes(read, about)) as batches:
             async for batch in batches:
                 if any(change.change == "job_finished" or change.task for change in batch.changes):
-                    await _until_answered(read)
+                    await _retry_read(read)
                 if job.ended == job.total:
                     break
         return job
@@ -218,17 +219,15 @@ class Watcher:
             read: reads the state, and returns the index of the last log entry that it includes. It is called again if
                 changes are missing.
         """
-        index = await _until_answered(read)
+        index = await _retry_read(read)
         yield WatchBatch(changes=(), next_index=index + 1)
         async with contextlib.aclosing(self.watch(index + 1, about)) as batches:
             async for batch in batches:
                 if batch.gap:
-                    await _until_answered(read)
+                    await _retry_read(read)
                 yield batch
 
 
-async def _until_answered(read: Callable[[], Awaitable[int]]) -> int:
+async def _retry_read(read: Callable[[], Awaitable[int]]) -> int:
     """Repeat a read until it is answered. No pause is necessary, because each read takes some time before it fails."""
-    while True:
-        with contextlib.suppress(errors.Unavailable):
-            return await read()
+    return await retry(read, lambda error: isinstance(error, errors.Unavailable), backoff=False)

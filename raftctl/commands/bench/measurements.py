@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
+from raftctl.client.connection import get_connection
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
@@ -46,7 +47,7 @@ class Workbench:
         self._noop = Submission("noop", name=self._name)
         # Never runs: it is deleted before its one-hour delay expires.
         self._delayed = replace(self._noop, delay_ms=DELAY_MS)
-        self._caller = client.with_options(name=self._name)
+        self._submitter = get_connection(client).create_submitter(name=self._name)
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
 
@@ -80,8 +81,8 @@ class Workbench:
 
     async def call_many(self, count: int) -> None:
         """Submit `count` separate Python calls, and wait for their results."""
-        with self._caller._batch():  # `map` would submit named calls as a single array
-            futures = [self._caller.call(abs, index) for index in range(count)]
+        with self._submitter.batch():  # `map` would submit named calls as a single array
+            futures = [self._submitter.send(self._submitter.prepare(abs, (i,), {})) for i in range(count)]
         self._tasks += futures
         await self.client.gather(futures)
 

@@ -31,6 +31,7 @@ from raftctl.client.blobs.files import (
     list_special_files,
     resolve_inputs,
 )
+from raftctl.client.connection import get_connection
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill, find_placeholders, reject_path_traversal
@@ -71,8 +72,8 @@ async def attach_files(
     uploads = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
-        directory = client._surroundings.resolve_cwd(replace(submission, files=uploads))
-        _check_log_files(submission, directory, is_local=client._surroundings.is_local)
+        directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
+        _check_log_files(submission, directory, is_local=get_connection(client).runtime_env.is_local)
         _warn_shared_redirect(options, submission, directory)
         if not directory and task_options.project is None:
             patterns = [text.partition(":")[2] or "*" for text in upstream]

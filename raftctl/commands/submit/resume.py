@@ -26,6 +26,7 @@ from raftctl.cli.runner import task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import files_for, input_files
+from raftctl.client.connection import get_connection
 from raftctl.client.models import (
     MAX_REUSED,
     Accepted,
@@ -206,9 +207,9 @@ async def fetch_history(client: AsyncClient, submission: Submission) -> History:
             )
     jobs = [dep.id for dep in submission.after if dep.condition is Condition.EACH and submission.inputs]
     upstream = {job_id: await _fetch_upstream(client, job_id) for job_id in jobs if is_job(job_id)}
-    directory = client._surroundings.resolve_cwd(submission)
+    directory = get_connection(client).runtime_env.resolve_cwd(submission)
     lost = dict.fromkeys(await _find_lost_results(client, tasks), "has a lost result or file")
-    lost |= _find_lost_stdout(tasks, directory, client._surroundings.shared_root(directory))
+    lost |= _find_lost_stdout(tasks, directory, get_connection(client).runtime_env.shared_root(directory))
     return History(tasks, upstream, lost, runtime_env_digest(submission, directory))
 
 

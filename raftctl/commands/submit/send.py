@@ -13,6 +13,7 @@ from raftctl.cli.suggestions import suggest_run
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Graph, Job, Submission
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.messages import (
@@ -93,7 +94,7 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     Nested submissions get a higher priority, which keeps the number of blocked parent tasks low.
     """
     _reject_schedules(submission)
-    priority = submission.priority + client._calls.notice.priority
+    priority = submission.priority + get_connection(client).driver.notifier.priority
     return replace(submission, priority=priority, complete_output=follow and submission.array is None)
 
 

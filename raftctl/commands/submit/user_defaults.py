@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Submission
 from raftctl.discovery.defaults import task_defaults
 from raftctl.discovery.find import find_endpoints
@@ -34,6 +35,6 @@ class UserDefaults:
 
     def _replace_if_valid(self, submission: Submission, **changes: object) -> Submission:
         with suppress(InvalidRequest):
-            self._client._surroundings.resolve_cwd(candidate := replace(submission, **changes))
+            get_connection(self._client).runtime_env.resolve_cwd(candidate := replace(submission, **changes))
             return candidate
         return submission

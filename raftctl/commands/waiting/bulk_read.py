@@ -5,9 +5,10 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
 from raftctl.cli.runner import task_group
-from raftctl.client.async_client import MAX_CONCURRENT_READS, PAGE_SIZE, AsyncClient
+from raftctl.client.async_client import MAX_CONCURRENT_READS, AsyncClient
 from raftctl.client.errors import EVICTED, TaskNotFound
 from raftctl.client.models import Task
+from raftctl.client.reads.pagination import PAGE_SIZE
 
 T = TypeVar("T")
 

@@ -210,7 +210,7 @@ def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
     future = client.call(pick, TABLE, 3)
     wait_until(lambda: node.calls["Submit"] > earlier, DEADLINE_S, "the call waits for room in the queue")
     cluster.propose(ForgetBlobs(tuple(cluster.blobs), at_once=True))
-    client._calls.shared_blobs._stored_at_s.clear()  # as if much time had passed
+    client._connection.blobs._stored_at_s.clear()  # as if much time had passed
     del node.always["Submit"]
     assert future.result(DEADLINE_S) == 3
 

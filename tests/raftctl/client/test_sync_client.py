@@ -164,7 +164,7 @@ def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: Thread
     wait_until(lambda: cancelled.task_id and left.task_id, DEADLINE_S, "both are accepted")
     assert cancelled.cancel()
     wait_until(lambda: cluster.asked("Cancel"), DEADLINE_S, "the task is being cancelled")
-    with ctrl_c_when(lambda: client._calls._closed), pytest.raises(KeyboardInterrupt):
+    with ctrl_c_when(lambda: client._connection.driver._closed), pytest.raises(KeyboardInterrupt):
         client.close()
     with pytest.raises(errors.ClientClosed):
         left.result(DEADLINE_S)

@@ -19,6 +19,7 @@ from raftctl import Client
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.futures import Completer, Future, iter_completed, wait_all
 from raftctl.client.calls.named_map import NamedMap
+from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.errors import ClientClosed
 from raftctl.client.process import identity
 from raftctl.client.program import runtime_env
@@ -126,7 +127,7 @@ def test_a_concurrent_call_does_not_cache_a_stale_environment(
         return caller.call(int)
 
     with Client(cluster.endpoints) as client:
-        for race in races(Caller._get_message):
+        for race in races(CallSubmitter._get_message):
             caller = client.with_options()
             race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
             future = caller.call(int)
@@ -151,7 +152,12 @@ async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
         async with make_client(cluster) as client:
             future = client.call(int)
             future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
-            client._calls._closed = True  # the first step of `close`, which then fails the futures
-            race.run(partial(client._calls.fail, future, ClientClosed("closed")), partial(client.call, int))
-            client._calls._closed = False
+            client._connection.driver._closed = (
+                True  # the first step of `close`, which then fails the futures
+            )
+            race.run(
+                partial(client._connection.driver.fail, future, ClientClosed("closed")),
+                partial(client.call, int),
+            )
+            client._connection.driver._closed = False
         assert callback_threads.get(timeout=DEADLINE_S) != threading.get_ident()

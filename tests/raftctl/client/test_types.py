@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Submission
-from raftctl.client.calls.caller import _RESERVED_FIELDS
+from raftctl.client.calls.submitter import _RESERVED_FIELDS
 from raftctl.client.executor import ExecutorOptions
 
 # mypy also reports an `ignore` that is not needed, so each of these lines must have its error.

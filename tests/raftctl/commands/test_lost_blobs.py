@@ -143,8 +143,8 @@ async def test_uploads_are_renewed_until_they_are_submitted(
         files = await client.upload_files("data.bin")
         await eventually(lambda: cluster.asked("BlobRecord") >= 3, DEADLINE_S, "renewals")
         await client.submit(Submission("noop", files=files))
-        assert client._calls.uploads._renewal_task is not None
-        await eventually(client._calls.uploads._renewal_task.done, DEADLINE_S, "the renewals end")
+        assert client._connection.keepalive._renewal_task is not None
+        await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals end")
 
 
 async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
@@ -156,10 +156,10 @@ async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
         return any(one.blob.digest == DIGEST for one in cluster.requests("BlobRecord"))
 
     async with AsyncClient(cluster.endpoints) as client:
-        shared = client._calls.shared_blobs
+        shared = client._connection.blobs
         await shared.store({DIGEST: DATA})
         cluster.nodes["n1"].requests["BlobRecord"].clear()
-        monkeypatch.setattr(shared, "_put", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal"))
+        monkeypatch.setattr(shared, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal"))
         await shared.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
 
 

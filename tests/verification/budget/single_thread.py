@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from raftctl.client.calls.futures import Completer, Future
+from raftctl.client.calls import futures
+from raftctl.client.calls.futures import Completer
 from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 
@@ -124,8 +125,6 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     replace(LoopThread, __init__=use_the_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
     replace(Completer, run=lambda _, step: loop.call_soon(step))
-    # `scripts/budget --against` also runs older versions, in which this method was public.
-    name = "bind_to_thread" if hasattr(Future, "bind_to_thread") else "_bind_to_thread"
-    replace(Future, **{name: lambda _: None})
+    replace(futures, bind_to_thread=lambda _: None)
     replace(threading.Condition, wait=wait)
     replace(threading.Thread, start=refuse)

@@ -19,8 +19,8 @@ import pytest
 
 from raftctl.client import errors, pickling
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls import blob_store
 from raftctl.client.calls import core as call_core
-from raftctl.client.calls import driver as calls_module
 from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import encode_submission, new_request_id
@@ -684,7 +684,7 @@ async def test_each_submission_keeps_its_own_timeout(cluster: ThreadedCluster) -
         cluster.nodes["n1"].hangs.add("Submit")
         message = encode_submission(Submission("noop"))
         long, middle, short = (
-            asyncio.create_task(client._calls.submit([message], timeout_s))
+            asyncio.create_task(client._connection.driver.submit([message], timeout_s))
             for timeout_s in (3_600, 0.2, 0.05)
         )
         for task in (short, middle):
@@ -706,7 +706,7 @@ def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: Functions
     with Client(cluster.endpoints) as client:
         # The first call also stores a blob with the environment of this program. Do not count it below.
         client.call(len, b"").result(DEADLINE_S)
-        count = cluster.asked("BlobPut") + calls_module.MAX_CONCURRENT_TRANSFERS
+        count = cluster.asked("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
         cluster.nodes["n1"].hangs.add("BlobPut")
         client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
         wait_until(lambda: cluster.asked("BlobPut") >= count, DEADLINE_S, "the first are being sent")
@@ -724,9 +724,13 @@ def test_calls_that_failed_are_not_sent_later(
         with pytest.raises(errors.ClusterLost):
             client.gather(client.map(add, range(3), range(3)), timeout_s=DEADLINE_S)
         cluster.refuse(method, None)
-        client._calls._sender.timeout_s = client._calls._unreachable_timeout_s = DEADLINE_S
+        client._connection.driver._sender.timeout_s = client._connection.driver._unreachable_timeout_s = (
+            DEADLINE_S
+        )
         assert client.call(add, 1, 2).result(DEADLINE_S) == 3
-        wait_until(lambda: not client._calls.pending_count, DEADLINE_S, "no transfers are in progress")
+        wait_until(
+            lambda: not client._connection.driver.pending_count, DEADLINE_S, "no transfers are in progress"
+        )
         assert len(cluster.tasks) == 1
 
 
@@ -741,7 +745,9 @@ def test_a_failed_call_is_not_sent_with_the_next_one(cluster: ThreadedCluster, c
     with pytest.raises(errors.RaftdError, match="scripted"):
         client.call(add, 1, 2).result(DEADLINE_S)
     assert client.call(add, 3, 4).result(DEADLINE_S) == 7
-    wait_until(lambda: not client._calls.pending_count, DEADLINE_S, "no transfers are in progress")
+    wait_until(
+        lambda: not client._connection.driver.pending_count, DEADLINE_S, "no transfers are in progress"
+    )
     assert len(cluster.tasks) == 1
 
 

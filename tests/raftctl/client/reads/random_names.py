@@ -7,8 +7,8 @@ from contextlib import suppress
 from random import Random
 
 from raftctl import ArrayRange, AsyncClient, Submission
-from raftctl.client import async_client
 from raftctl.client.models import Dependency, Graph, GraphTask
+from raftctl.client.reads import pagination
 from raftd.errors import InvalidRequest, NotFound, Rejected
 from raftd.scheduler.state.replicated import State
 from tests.verification.budget.workloads import Works
@@ -80,7 +80,7 @@ async def check(client: AsyncClient, state: State, random: Random, rounds: int) 
 
 
 if __name__ == "__main__":
-    async_client.PAGE_SIZE = 3  # the state can change between two pages
+    pagination.PAGE_SIZE = 3  # the state can change between two pages
     works, (seed, total) = Works(), map(int, sys.argv[1:])
     works._loop.run_until_complete(
         check(works._client._async, works._servers[0].member.state, Random(seed), total)

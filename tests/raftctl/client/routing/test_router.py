@@ -16,7 +16,7 @@ import raftd.errors
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
-from raftctl.client.models import Accepted, Submission
+from raftctl.client.models import Submission
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
@@ -420,7 +420,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
 
 
 async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 10)
+    monkeypatch.setattr("raftctl.client.reads.pagination.PAGE_SIZE", 10)
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
@@ -431,7 +431,7 @@ async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: py
 async def test_tasks_are_listed_by_their_ids_in_one_call(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.async_client.PAGE_SIZE", 2)
+    monkeypatch.setattr("raftctl.client.reads.pagination.PAGE_SIZE", 2)
     async with make_client(cluster) as client:
 
         async def listed(*ids: str) -> list[str]:
@@ -565,10 +565,6 @@ async def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that
 ) -> None:
     """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
 
-    class ClosedAfterAnswer(AsyncClient):
-        def _note(self, accepted: Accepted) -> Accepted:
-            self._router._closed = True
-            return accepted
-
-    async with ClosedAfterAnswer(cluster.endpoints) as client:
+    async with AsyncClient(cluster.endpoints) as client:
+        vars(client._connection)["record_last"] = lambda _: setattr(client._router, "_closed", True)
         assert (await client.submit(Submission("noop", complete_output=True))).task_id == "t1"

@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from raftctl.cli import output
-from raftctl.client.async_client import PAGE_SIZE, AsyncClient
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import TaskProgress
+from raftctl.client.reads.pagination import PAGE_SIZE
 from raftd.errors import ExitCode, JobNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel

@@ -439,7 +439,7 @@ async def test_the_sdk_survives_the_end_of_its_stream(tmp_path: Path) -> None:
             again = Submission("noop", request_id="again")
             asking = asyncio.create_task(client.submit(again))
             await asyncio.sleep(0)
-            client._calls._stream.reconnect(NodeUnreachable("the connection was lost"))
+            client._connection.driver._stream.reconnect(NodeUnreachable("the connection was lost"))
             accepted = await asking
             assert (await client.submit(again)).task_id == accepted.task_id == "t2"
 
@@ -464,9 +464,11 @@ async def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
         endpoints = Endpoints(((leader.member.name, leader.address),), TOKEN, CERTIFICATES)
         async with AsyncClient(endpoints) as client:
-            calls = [call_core.Call(Future(client._calls), make_task(), NO_CALL) for _ in range(count)]
+            calls = [
+                call_core.Call(Future(client._connection.driver), make_task(), NO_CALL) for _ in range(count)
+            ]
             for call in calls:
-                client._calls.start(call)
+                client._connection.driver.start(call)
 
             def all_ended() -> bool:
                 end_all(executor)

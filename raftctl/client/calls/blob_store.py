@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef
+from raftctl.client.routing.sender import Sender
 
 CACHE_TTL_S = 30.0
 """How long a client relies on a blob that it has stored. The cluster keeps unused blobs for at least a minute."""
@@ -17,25 +18,15 @@ CACHE_TTL_S = 30.0
 CACHE_PRUNE_SIZE = 1000
 """With this many stored blobs, forget those that must be confirmed again."""
 
-
-class CallStore(BlobStore):
-    """The blobs of calls, whose digests this client has computed already."""
-
-    async def put_hashed(self, digest: str, data: bytes) -> None:
-        """Store bytes like `blob_put`, without hashing them again."""
-        await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
+MAX_CONCURRENT_TRANSFERS = 8  # more could slow each other down until they time out
 
 
-class CallBlobStore:
-    """Stores each blob once, and again if the cluster may have deleted it since.
+class CallBlobStore(BlobStore):
+    """Uploads each blob once, and again only if the cluster may have deleted it."""
 
-    Args:
-        put: stores bytes as the blob with a digest. This is quick if the cluster has them already.
-    """
-
-    def __init__(self, uploads: BlobKeepalive, put: Callable[[str, bytes], Awaitable[object]]) -> None:
-        self._uploads = uploads
-        self._put = put
+    def __init__(self, sender: Sender, on_progress: Callable[[], None], keepalive: BlobKeepalive) -> None:
+        super().__init__(sender, on_progress, keepalive)
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_TRANSFERS)
         self._stored_at_s: dict[str, float] = {}
         self._storing: dict[str, asyncio.Event] = {}
 
@@ -55,6 +46,15 @@ class CallBlobStore:
             with self._uploads.keep([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
                 await self._store_each(blobs)
 
+    async def fetch(self, digest: str, size_bytes: int) -> bytes:
+        """Download a result. Raises like `Client.blob_get`."""
+        async with self._semaphore:
+            return await self.blob_get(digest, size_bytes=size_bytes)
+
+    async def _put_hashed(self, digest: str, data: bytes) -> None:
+        async with self._semaphore:
+            await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
+
     async def _store_each(self, blobs: Mapping[str, bytes]) -> None:
         sent = []
         for digest, data in blobs.items():
@@ -66,7 +66,7 @@ class CallBlobStore:
                     continue
                 stored = self._storing[digest] = asyncio.Event()
                 try:
-                    await self._put(digest, data)
+                    await self._put_hashed(digest, data)
                     self._note(digest)
                     sent.append(digest)
                 finally:

@@ -1,0 +1,116 @@
+"""The internal state behind `Client`, `AsyncClient` and `RaftExecutor`.
+
+A function call passes through these threads and queues (in brackets)::
+
+    user threads        |          event loop ("raftctl-client")           | cluster
+                        |                                                  |
+    CallSubmitter ---[inbox]--> CallDriver <--> CallCore [send queues]     |
+    (pickles the call)  |        |   |   |                                 |
+                        |        |   |   +---[outbox]--> RunStream <-------+-> Run stream
+                        |        |   +-----------------> CallBlobStore <---+-> blob RPCs
+                        |        v                                         |
+    Future.result() <---+--- Completer (unpickles built-in types)          |
+           ^            |        |                                         |
+           |            +---[work queue]-----------------------------------+
+           |            |        v    callback thread ("raftctl-futures")  |
+           +------------+--- unpickles other types, runs done callbacks    |
+
+Named maps bypass the core: they submit a job array and watch it. The other `Client` methods run a coroutine on the
+event loop and block until it returns. An `AsyncClient` uses its caller's event loop instead of starting a thread.
+A `RaftExecutor` closes its client on a temporary thread, and may send keepalives on another.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.calls.blob_store import CallBlobStore
+from raftctl.client.calls.core import Call
+from raftctl.client.calls.driver import CallDriver
+from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.models import Accepted
+from raftctl.client.process.identity import ForkGuard
+from raftctl.client.process.loop_thread import LoopThread
+from raftctl.client.program.runtime_env import RuntimeEnv
+from raftctl.client.routing.router import Router
+from raftctl.client.routing.sender import Sender
+from raftctl.discovery import last
+from raftctl.discovery.endpoints import Endpoints
+from raftd.pb import scheduler_pb2 as pb
+
+
+class Connection:
+    """Creates and closes one client's components. It must not reference the client, which would keep that alive."""
+
+    thread: LoopThread  # set only for a blocking client
+
+    def __init__(
+        self, endpoints: Endpoints, timeout_s: float | None, unreachable_timeout_s: float, max_in_flight: int
+    ) -> None:
+        self.fork_guard = ForkGuard()
+        self.router = Router(endpoints)
+        self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))
+        self.runtime_env = RuntimeEnv(endpoints.state, endpoints.cluster)
+        self.keepalive = BlobKeepalive(sender)
+        self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
+        self.driver = CallDriver(
+            sender, self.blobs, self._record_call, endpoints.title, max_in_flight, unreachable_timeout_s
+        )
+        self.maps = MapRegistry(self.driver, sender, self.fork_guard, self._record_map, max_in_flight)
+        self._target = endpoints.place
+        self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
+
+    def attach(self, thread: LoopThread) -> None:
+        """Use a blocking client's event loop."""
+        self.thread, self.driver.loop = thread, thread.loop
+
+    def create_submitter(self, **options: Any) -> CallSubmitter:
+        """Return a submitter for function calls. See `Caller.with_options` for the options."""
+        return CallSubmitter(self.maps, self.runtime_env).with_options(**options)
+
+    def record_last(self, accepted: Accepted) -> Accepted:
+        """Record and return the latest submission. Only the first is saved immediately."""
+        revived = f",{accepted.revived[0]}-{accepted.revived[-1]}" if accepted.revived else ""
+        self._last = (accepted.task_id or accepted.task_ids[0]) + revived, accepted.request_id
+        if self._saved_last == ("", ""):
+            self.save_last()
+        return accepted
+
+    def save_last(self) -> None:
+        """Save the latest submission for the ``last`` selector, if it has changed."""
+        if self._last != self._saved_last:
+            self._saved_last = self._last
+            last.save_submission(self._target, *self._last)
+
+    async def close(self) -> None:
+        """Close all components. The router is last, because the driver still sends cancellations."""
+        self.save_last()
+        await self.maps.close()
+        try:
+            await self.driver.close()
+        finally:
+            await self.keepalive.close()
+        await self.router.close()
+
+    def _on_transfer_progress(self) -> None:
+        self.driver.heard()
+
+    def _record_call(self, call: Call, end: pb.TaskEnd) -> None:
+        self._last = end.task_id, end.request_id
+        if self.keepalive.unsubmitted:
+            self.keepalive.mark_submitted(call.template.files.values())
+
+    def _record_map(self, accepted: Accepted, message: pb.Submission) -> None:
+        self.record_last(accepted)
+        self.keepalive.mark_submitted(message.files.values())
+
+
+class _Client(Protocol):
+    _connection: Connection
+
+
+def get_connection(client: _Client) -> Connection:
+    """Return a client's connection, for use within raftctl."""
+    return client._connection  # noqa: SLF001  # a public attribute would become part of the SDK

@@ -1,0 +1,31 @@
+"""Pagination for the RPCs that list tasks and jobs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import TypeVar
+
+from raftctl.client.reads.follower_reads import FollowerReads
+from raftctl.client.routing.channels import UnaryRpc
+from raftctl.client.routing.sender import Sender
+from raftd.pb import scheduler_pb2 as pb
+
+Request = TypeVar("Request", bound=pb.ListRequest | pb.ListJobsRequest)
+Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
+
+PAGE_SIZE = 500
+
+
+async def paginate(
+    source: Sender | FollowerReads, rpc: UnaryRpc[Request, Page], request: Request, limit: int | None = None
+) -> AsyncGenerator[Page, None]:
+    """Yield pages with at most `limit` tasks or jobs in total."""
+    while limit is None or limit > 0:
+        request.page_size = PAGE_SIZE if limit is None else min(limit, PAGE_SIZE)
+        page = await source.call(rpc, request)
+        yield page
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token
+        if limit is not None:
+            limit -= len(page.tasks if isinstance(page, pb.ListResponse) else page.jobs)
