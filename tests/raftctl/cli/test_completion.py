@@ -25,7 +25,7 @@ def local(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
     cluster.register("lab", 1)
-    monkeypatch.setattr(ClusterDirectory, "absent", lambda _: {})
+    monkeypatch.setattr(ClusterDirectory, "unavailable_nodes", lambda _: {})
     return cluster
 
 

@@ -159,7 +159,7 @@ def test_an_interrupted_command_exits_with_130(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupted)
-    monkeypatch.setattr("raftctl.cli.suggestions.correction", interrupted)  # while an error is reported
+    monkeypatch.setattr("raftctl.cli.suggestions.suggest_correction", interrupted)  # while an error is reported
     for word in ("status", "stauts"):
         code, _, err = said(capsys, word)
         assert code == ExitCode.INTERRUPTED
