@@ -29,7 +29,7 @@ from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.discovery import last
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftd.errors import RaftdError
 
 Command = TypeVar("Command", bound=Callable[..., Coroutine[Any, Any, None]])
@@ -93,7 +93,7 @@ async def _connected(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
 
 
 def _connect(options: GlobalOptions) -> AsyncClient:
-    endpoints = find_endpoints(options.cluster, options.address)
+    endpoints = locate(options.target)
     if len(endpoints.addresses) > 1:
         # Ask the last known leader first, so that a lost first node does not delay each command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), note_leader=last.save_leader)

@@ -25,7 +25,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.up_options import ALLOW_NONE
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftd.errors import RaftdError
 from raftd.scheduler.state.model import Settings
 
@@ -243,7 +243,7 @@ def _clusters(_: GlobalOptions) -> Candidates:
 
 
 def _nodes(options: GlobalOptions) -> Candidates:
-    record = ClusterDirectory(options.cluster_name()).read() if options.address is None else None
+    record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
     return {} if record is None else {**dict.fromkeys(record.names, ""), "leader": "the current leader"}
 
 
@@ -261,7 +261,7 @@ def _work(options: GlobalOptions) -> Candidates:
 
 async def _newest(options: GlobalOptions, *, jobs: bool) -> Candidates:
     """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
-    endpoints = find_endpoints(options.cluster, options.address)
+    endpoints = locate(options.target)
     absent = endpoints.absent()
     running = tuple((name, address) for name, address in endpoints.addresses if name not in absent)
     if not running:

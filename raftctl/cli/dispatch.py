@@ -8,7 +8,9 @@ from typing import Any
 
 import typer
 
+from raftctl.base.hints import hint_qualifier, qualify
 from raftctl.cli import hint_validation, output, root, suggestions
+from raftctl.cli.hint_target import add_target
 from raftctl.cli.options import GlobalOptions
 from raftctl.errors import CliError, format_os_error, hint_for_os_error
 from raftd.errors import ExitCode, RaftdError
@@ -19,10 +21,13 @@ def run(arguments: Sequence[str]) -> int:
     if arguments and arguments[0] == "help":
         arguments = [*arguments[1:], "--help"]
     options = GlobalOptions(tuple(arguments))
+    token = hint_qualifier.set(lambda hint: add_target(hint, options.target))
     try:
         code = _invoke_and_report(arguments, options)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
+    finally:
+        hint_qualifier.reset(token)
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
         output.print_error("")  # the terminal has printed ^C: let the shell's prompt begin on a new line
     output.flush_or_discard()
@@ -78,18 +83,11 @@ def _report(error: Exception, options: GlobalOptions) -> int:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
     for line in error.details if isinstance(error, CliError) else ():
-        output.print_error(f"  {line}")
-    if try_ and (checked := _checked(options.with_cluster_option(try_))):
-        output.print_error(f"try: {checked}")
+        output.print_error(f"  {qualify(line)}")
+    # A node with another version may suggest commands that this raftctl does not have.
+    if try_ and all(map(hint_validation.is_valid, hint_validation.extract_commands(try_))):
+        output.print_error(f"try: {qualify(try_)}")
     return code
-
-
-def _checked(try_: str) -> str:
-    """Return a suggestion if ``raftctl`` accepts all commands in it. Otherwise, return nothing.
-
-    It can come from a node with another version, which knows other commands.
-    """
-    return try_ if all(map(hint_validation.is_valid, hint_validation.extract_commands(try_))) else ""
 
 
 _NOT_INTEGER = r"is not a valid int\w*( range)?"

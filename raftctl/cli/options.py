@@ -4,7 +4,6 @@
 """
 
 import os
-import re
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -16,13 +15,11 @@ from msgspec.structs import replace
 from raftctl.base.durations import parse_duration_ms
 from raftctl.discovery import defaults
 from raftctl.discovery.endpoints import DEFAULT_TIMEOUT_S
-from raftctl.discovery.target import JOIN_FILE, chosen_address, find_override_variable, resolve_cluster
+from raftctl.discovery.target import Target, default_join_file, find_override_variable, resolve_cluster
 from raftctl.errors import UsageError
 from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
 
-_COMMAND = r"\braftctl (?=[a-z])(?!cluster (up|down|list|use)\b)"
-"""Finds commands that accept ``-c NAME``. `cluster up` and `cluster down` have the name as an argument."""
 _ANY_FILE = frozenset({"render", "result"})  # commands whose -o may also be a file to write
 
 
@@ -52,8 +49,7 @@ class GlobalOptions(Struct):
     """
 
     argv: tuple[str, ...] = ()
-    cluster: str | None = None
-    address_option: str | None = None
+    target: Target = Target()
     format: OutputFormat = OutputFormat.TABLE
     has_format: bool = False
     output_file: Path | None = None
@@ -77,10 +73,9 @@ class GlobalOptions(Struct):
                 else:
                     self.output_file = Path(word)
         elif name == "address":
-            _, mark, file = (self.address_option or "").partition(JOIN_FILE)
-            self.address_option = value if JOIN_FILE in value else value + mark + file
-        elif name == "join_file":
-            self.address_option = (self.address_option or "").partition(JOIN_FILE)[0] + JOIN_FILE + value
+            self.target = self.target.with_address(value)
+        elif name in ("cluster", "join_file"):
+            self.target = replace(self.target, **{name: value})
         elif name == "no_color":
             os.environ["NO_COLOR"] = "1"
         else:
@@ -105,27 +100,22 @@ class GlobalOptions(Struct):
         chosen = defaults.get_setting("timeout")
         return None if chosen is None else parse_duration_ms(chosen.value) / 1000
 
-    @property
-    def address(self) -> str | None:
-        """The addresses of the cluster that this command line means; None if it means a local cluster by its name."""
-        return chosen_address(self.cluster, self.address_option)
-
     def cluster_name(self) -> str:
         """Return the name of the local cluster that this command line means.
 
         Raises:
             UsageError: it means the nodes at certain addresses.
         """
-        if self.address is None:
-            return resolve_cluster(self.cluster)
-        if self.address_option is not None:
+        if self.target.is_local:
+            return resolve_cluster(self.target.cluster)
+        if self.target != Target():
             raise UsageError(
                 "this command needs a local cluster and cannot be used with --address or --join-file",
                 "-c NAME instead",
             )
         if not (variable := find_override_variable()):
             raise UsageError(
-                f"this command needs a local cluster, but `cluster use` has chosen {self.address[1:]}",
+                f"this command needs a local cluster, but `cluster use` has chosen {default_join_file()}",
                 "ask the person who runs that cluster; for one of your own, add -c NAME",
             )
         raise UsageError(
@@ -135,16 +125,7 @@ class GlobalOptions(Struct):
 
     def for_cluster(self, name: str) -> "GlobalOptions":
         """Return the same options for another local cluster."""
-        return replace(self, cluster=name)
-
-    def with_cluster_option(self, text: str) -> str:
-        """Add ``-c NAME`` to the raftctl commands in a text, if this command line has named its cluster.
-
-        Otherwise they would use the default cluster. This depends only on the syntax of commands, not on any wording.
-        """
-        if self.cluster is None or f"-c {self.cluster}" in text:
-            return text
-        return re.sub(_COMMAND, f"raftctl -c {self.cluster} ", text)
+        return replace(self, target=replace(self.target, cluster=name))
 
 
 def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
@@ -157,7 +138,8 @@ def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOpt
         UsageError: ``-o`` names a file but this command writes none, or an option is empty.
     """
     options = _kept(ctx)
-    options.cluster = options.cluster if cluster is None else cluster
+    if cluster is not None:
+        options.set_option("cluster", cluster)
     _refuse_empty_options(ctx)
     if not options.has_format and (chosen := defaults.get_setting("output")) is not None:
         if chosen.value not in set(OutputFormat):

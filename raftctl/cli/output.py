@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import typer
 
+from raftctl.base.hints import qualify
 from raftctl.base.text import sanitize, to_json
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.errors import CliError, UsageError
@@ -133,7 +134,12 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
 def notify(options: GlobalOptions, text: str) -> None:
     """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
     if not options.quiet:
-        print_error(options.with_cluster_option(text))
+        print_error(text)
+
+
+def suggest(options: GlobalOptions, hint: str) -> None:
+    """Like `notify`, for a message that suggests commands: add the target flags to them."""
+    notify(options, qualify(hint))
 
 
 def print_error(text: str, *, title: str = "") -> None:

@@ -85,6 +85,16 @@ _MORE = {
 
 COMMANDS = {name: word for section in (*_DESCRIBED.values(), _MORE) for name, word in section.items()}
 
+LOCAL_COMMANDS = {
+    *("kill", "partition", "isolate", "heal", "chaos"),
+    *(f"cluster {name}" for name in ("start", "stop", "restart", "info", "recover")),
+    *(f"node {name}" for name in ("start", "stop", "restart", "kill", "pause", "resume", "logs")),
+}
+"""Commands that reject ``--address`` and ``--join-file``. Declared here so that a hint imports no command module."""
+
+UNTARGETED_COMMANDS = {f"cluster {name}" for name in ("up", "down", "list", "use", "prepare")}
+"""Commands that need no target flags in a hint: they name their cluster in an argument, or use none."""
+
 ALIASES = {
     "up": ("cluster", "up"),
     "watch": ("status", "--watch"),

@@ -42,7 +42,7 @@ from raftctl.discovery.locks import LockTimeout, lock_cluster
 from raftctl.discovery.process import (
     ProcessState,
 )
-from raftctl.discovery.target import NAME_PATTERN
+from raftctl.discovery.target import NAME_PATTERN, Target
 from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.errors import ExitCode, RaftdError
 
@@ -327,7 +327,7 @@ class Launcher:
     async def _report_slow_stop(self, record: ClusterRecord, names: Sequence[str]) -> None:
         """After a short delay, report the tasks that are holding up the shutdown."""
         await asyncio.sleep(SLOW_STOP_S)
-        tasks, nodes, raftctl = [], " ".join(names), f"raftctl -c {self.directory.name}"
+        tasks, nodes, raftctl = [], " ".join(names), Target(self.directory.name).command_prefix
         with suppress(RaftdError):  # there may be no leader
             async with AsyncClient(self.directory.endpoints(record)) as client:
                 tasks = [

@@ -30,6 +30,7 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
+from raftctl.base.hints import qualify
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
@@ -52,7 +53,7 @@ from raftctl.discovery.cluster_files import (
 )
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.views.status import all_cordoned
@@ -75,7 +76,7 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
     with output.progress(options) as say_progress:
         say_progress("checking")
         found = await _findings(options, client)
-    findings = [replace(one, try_=options.with_cluster_option(one.try_)) for one in found]
+    findings = [replace(one, try_=qualify(one.try_)) for one in found]
     output.emit(
         options,
         [
@@ -91,7 +92,7 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
 
 async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
     found: list[Finding] = []
-    if options.address is None:
+    if options.target.is_local:
         with interrupts.interruptible():
             found += [*check_machine(), *check_orphans()]
         directory = ClusterDirectory(options.cluster_name())
@@ -100,7 +101,7 @@ async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding
         except LegacyCluster as error:
             return [*found, Finding(ERROR, error.message, error.try_)]
         except RaftdError as error:
-            if options.cluster is None:
+            if options.target.cluster is None:
                 return [*found, Finding(OK, error.message, error.try_)]
             return [*found, Finding(ERROR, error.message, error.try_, Runbook.RESTORE)]
     try:
@@ -114,7 +115,7 @@ async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding
         return [*found, _finding_of(error)]
     return [
         *found,
-        *check_nodes(view, find_endpoints(options.cluster, options.address)),
+        *check_nodes(view, locate(options.target)),
         *await _check_blobs(client, view),
     ]
 

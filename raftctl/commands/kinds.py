@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
+from raftctl.base.hints import qualify
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -47,7 +48,7 @@ async def kinds(
     if name is None:
         output.emit(options, list(values.values()), values, lambda: _table(values.values()))
         if not options.for_scripts:
-            output.notify(options, "\nfor the arguments of one: raftctl kinds NAME")
+            output.suggest(options, "\nfor the arguments of one: raftctl kinds NAME")
     elif name in values:
         where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
         output.emit(options, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
@@ -70,7 +71,7 @@ async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list
         limit_s = options.timeout_s(PROBE_TIMEOUT_S)
         view = await client.cluster_view(timeout_s=limit_s, recent_count=0, leader_timeout_s=limit_s)
     except RaftdError:
-        if options.cluster is not None or options.address is not None:
+        if not options.target.is_default:
             raise  # the user has named this cluster, so it is an error that it does not answer
         return None
     rows = [row for row in view.status.nodes if row.slots]
@@ -114,4 +115,5 @@ def _where(installed: Registry, name: str, offers: dict[str, list[str]]) -> str:
     if nodes := offers.get(name):
         return f"Nodes that run it: {' '.join(nodes)}"
     kind = installed.kinds.get(name)
-    return f"No node runs it. To change that: {'raftctl cluster restart' if kind is None else kind.how_to_offer()}"
+    hint = "raftctl cluster restart" if kind is None else kind.how_to_offer()
+    return f"No node runs it. To change that: {qualify(hint)}"

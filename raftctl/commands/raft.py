@@ -15,7 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
 from raftctl.commands.status.event_lines import print_events, warn_about_gaps
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 
@@ -205,7 +205,7 @@ async def _check_answers(options: GlobalOptions, client: AsyncClient, target: st
     """
     infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
-        endpoints = find_endpoints(options.cluster, options.address)
+        endpoints = locate(options.target)
         state = endpoints.absent().get(target)
         problem = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
         raise CliError(problem, endpoints.wake(target), ExitCode.UNAVAILABLE)

@@ -51,7 +51,7 @@ async def _infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeI
     except NodeUnreachable:
         return {}  # no node runs
     except RaftdError:
-        if options.cluster is not None or options.address is not None:
+        if not options.target.is_default:
             raise
         return {}  # the user has not named a cluster, so there may be none
     return dict(sorted(view.infos.items()))

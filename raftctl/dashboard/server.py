@@ -20,6 +20,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raftctl.base.hints import hint_qualifier
 from raftctl.base.identifiers import is_job
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
@@ -49,6 +50,7 @@ class Dashboard:
         cluster: the name of the cluster on the pages.
         node_actions: what pages can do to the nodes if this machine runs them, such as ``kill`` and ``start``.
         is_slow: whether the cluster was started with ``--slow``.
+        command_prefix: ``raftctl`` with its target flags, for the hints in the browser.
     """
 
     def __init__(
@@ -58,9 +60,12 @@ class Dashboard:
         node_actions: Mapping[str, NodeAction],
         *,
         is_slow: bool = False,
+        command_prefix: str = "raftctl",
     ) -> None:
         self._client = client
         self._node_actions = node_actions
+        self._command_prefix = command_prefix
+        self._qualify = hint_qualifier.get()  # request handlers may not inherit this context
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
         self._lists = TaskLists(client, self.feed.reads)
 
@@ -72,6 +77,7 @@ class Dashboard:
         routes = [
             Route("/", lambda _: HTMLResponse(index)),
             Mount("/page", StaticFiles(directory=STATIC_DIR)),
+            Route("/command-prefix", lambda _: JSONResponse(self._command_prefix)),
             Route("/messages", self._messages),
             Route("/tasks", partial(_search, self._lists.rows)),
             Route("/failures", partial(_search, self._lists.failures)),
@@ -87,7 +93,8 @@ class Dashboard:
             Route("/retry", self._retry, methods=["POST"]),
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
-        return Access(Starlette(routes=routes, exception_handlers={RaftdError: _refused}), port, token, url)
+        on_error = partial(_refused, self._qualify)
+        return Access(Starlette(routes=routes, exception_handlers={RaftdError: on_error}), port, token, url)
 
     async def _messages(self, _: Request) -> Response:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
@@ -100,7 +107,7 @@ class Dashboard:
         return JSONResponse(
             {
                 **data.dump_task(task),
-                "waits": waits and waits.summary,
+                "waits": waits and self._qualify(waits.summary),
                 "command": shlex.join(words),
                 "resources": task.needs and resources.format_requests(task.needs),
             }
@@ -168,7 +175,14 @@ class Dashboard:
         if refusals:
             raise refusals[0]
         return JSONResponse(
-            [{"id": one.job_id or one.task_id, "revived": len(one.revived), "note": one.note} for one in new]
+            [
+                {
+                    "id": one.job_id or one.task_id,
+                    "revived": len(one.revived),
+                    "note": self._qualify(one.note),
+                }
+                for one in new
+            ]
         )
 
     async def _change_node(self, request: Request) -> Response:
@@ -211,11 +225,11 @@ async def _ids(request: Request) -> list[str]:
         raise InvalidRequest(f"the body must be a list of ids, such as t17 and j3: {error}") from None
 
 
-async def _refused(_: Request, error: Exception) -> Response:
+async def _refused(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
     """Return the error of a request to the cluster, so that the page can show it."""
     assert isinstance(error, RaftdError)
     return JSONResponse(
-        {"message": error.message, "try": error.try_}, 503 if isinstance(error, Unavailable) else 400
+        {"message": error.message, "try": qualify(error.try_)}, 503 if isinstance(error, Unavailable) else 400
     )
 
 

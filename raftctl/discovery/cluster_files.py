@@ -48,7 +48,7 @@ from raftctl.discovery.process import (
     is_from_current_boot,
     read_environment,
 )
-from raftctl.discovery.target import state_home
+from raftctl.discovery.target import Target, state_home
 from raftctl.errors import CliError
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
@@ -217,7 +217,7 @@ class ClusterDirectory:
             return frozenset()
         except (OSError, ValueError) as error:
             raise CorruptState(
-                f"{self.partitions_file} cannot be read: {error}", f"raftctl heal -c {self.name}"
+                f"{self.partitions_file} cannot be read: {error}", f"{Target(self.name).command_prefix} heal"
             ) from None
 
     # --- what the nodes write -----------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize
+from raftctl.discovery.target import Target
 
 DEFAULT_TIMEOUT_S = 10.0
 """How long a client repeats a request if the caller chooses no timeout."""
@@ -106,10 +107,10 @@ class Endpoints(Record):
     def command(self, words: str) -> str:
         """Return a command of ``raftctl`` for this cluster. `words` are its arguments, such as ``task list``."""
         if self.join_file:
-            where = f"--join-file {self.join_file}"
+            target = Target(join_file=self.join_file)
         else:
-            where = f"-c {self.cluster}" if self.cluster else f"--address {self.addresses[0][1]}"
-        return f"raftctl {where} {words}"
+            target = Target(self.cluster) if self.cluster else Target(addresses=self.addresses[0][1])
+        return f"{target.command_prefix} {words}"
 
     def __repr__(self) -> str:
         token = "***" if self.token else ""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, remote_start_hint
-from raftctl.discovery.target import JOIN_FILE, chosen_address, default_join_file, resolve_cluster
+from raftctl.discovery.target import Target, default_join_file, resolve_cluster
 from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import read_small
 from raftd.security import join_file
@@ -41,7 +41,7 @@ def find_endpoints(
         return cluster
     if token is not None and not (token.isascii() and token.isprintable()):
         raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
-    found = _find(cluster, chosen_address(cluster, address))
+    found = locate(Target(cluster).with_address(address))
     return found if token is None else _with_token(found, token)
 
 
@@ -50,17 +50,19 @@ def _with_token(found: Endpoints, token: str) -> Endpoints:
     return replace(found, token=token, find_again=again and (lambda: _with_token(again(), token)))
 
 
-def _find(cluster: str | None, address: str | None) -> Endpoints:
-    if address is None:
-        return load_endpoints(resolve_cluster(cluster))
-    nodes, has_file, file = address.partition(JOIN_FILE)
-    addresses = tuple(_checked(one.strip()) for one in nodes.split(",") if one.strip())
-    if not addresses and not has_file:
+def locate(target: Target) -> Endpoints:
+    """Return the endpoints for a target. Raises like `find_endpoints`."""
+    if target.is_local:
+        return load_endpoints(resolve_cluster(target.cluster))
+    target = target.resolve()
+    nodes = (target.addresses or "").split(",")
+    addresses = tuple(_checked(one.strip()) for one in nodes if one.strip())
+    if not addresses and target.join_file is None:
         raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
-    if has_file:
-        found = _of_join_file(file)
-    elif cluster is not None:
-        found = load_endpoints(resolve_cluster(cluster))
+    if target.join_file is not None:
+        found = _of_join_file(target.join_file)
+    elif target.cluster is not None:
+        found = load_endpoints(resolve_cluster(target.cluster))
     elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
         found = _of_task(own_node, _local_cluster_of(addresses))
     elif file := default_join_file():

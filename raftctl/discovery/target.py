@@ -2,8 +2,10 @@
 
 import os
 import re
+import shlex
 from pathlib import Path
 
+from raftctl.base.record import Record
 from raftctl.discovery import defaults
 from raftctl.errors import CliError, UsageError
 
@@ -13,8 +15,51 @@ NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 """The name of a local cluster, or of one of its nodes."""
 _ADDRESS = r"(?:\w+://)?([\w.-]+:\d+)/?"
 """Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
-JOIN_FILE = "@"
-"""In an address, this is followed by the path of a join file: ``@m1.join``, or ``m2:7411@m1.join`` for one node."""
+
+
+class Target(Record):
+    """The cluster that a command or client selects. Unspecified fields are None.
+
+    Attributes:
+        cluster: the name of a local cluster.
+        addresses: ``host:port,...``, the nodes to contact instead of the cluster's known addresses.
+        join_file: the path of a join file, which takes precedence over `cluster`.
+    """
+
+    cluster: str | None = None
+    addresses: str | None = None
+    join_file: str | None = None
+
+    def with_address(self, address: str | None) -> "Target":
+        """Merge in the SDK's address syntax: ``host:port,...``, ``@FILE`` or ``host:port,...@FILE``."""
+        if address is None or "@" not in address:
+            return Target(self.cluster, address, self.join_file)
+        addresses, _, join_file = address.partition("@")
+        return Target(self.cluster, addresses or None, join_file)
+
+    def resolve(self) -> "Target":
+        """If nothing is specified, fall back to RAFTCTL_ADDRESS (a task's own node), then to `default_join_file`."""
+        if self != Target():
+            return self
+        if address := os.environ.get("RAFTCTL_ADDRESS"):
+            return self.with_address(address)
+        return Target(join_file=default_join_file() or None)
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this resolves to a local cluster by name, rather than to addresses or a join file."""
+        return self.resolve() == Target(self.cluster)
+
+    @property
+    def is_default(self) -> bool:
+        """Whether this resolves to the user's default local cluster, which need not exist."""
+        return self.resolve() == Target()
+
+    @property
+    def command_prefix(self) -> str:
+        """``raftctl``, followed by the shell-quoted flags that select this target."""
+        flags = {"-c": self.cluster, "--join-file": self.join_file, "--address": self.addresses}
+        return "raftctl" + "".join(f" {flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
 
 
 def state_home() -> Path:
@@ -26,24 +71,6 @@ def state_home() -> Path:
             "cannot find a directory for local clusters: this user has no home directory",
             "set XDG_STATE_HOME",
         ) from None
-
-
-def chosen_address(cluster: str | None = None, address: str | None = None) -> str | None:
-    """Return the addresses of the cluster that is meant, or None if a local cluster is meant by its name.
-
-    This is the only place that decides between the two. An option decides, then RAFTCTL_ADDRESS: in a task, it contains
-    the address of the task's own node. Then `default_join_file` decides. `resolve_cluster` finds the name of a local
-    cluster.
-
-    Args:
-        cluster: the name of a cluster, or None.
-        address: ``host:port,...``, or `JOIN_FILE` and a path, or both, or None.
-    """
-    if cluster is not None or address is not None:
-        return address
-    if own := os.environ.get("RAFTCTL_ADDRESS"):
-        return own
-    return JOIN_FILE + file if (file := default_join_file()) else None
 
 
 def default_join_file() -> str:

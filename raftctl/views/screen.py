@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from raftctl.base.durations import format_whole_seconds
+from raftctl.base.hints import qualify
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.errors import Unavailable
 from raftctl.client.models import NodeRow, now_ms
@@ -120,7 +121,7 @@ def render_screen(
     note = f"{'old' if problem else 'no leader' if old else voters}; last {seconds} s"
     drawn = [head, *_frame("Nodes", note, body, columns, rows["Nodes"])]
     if warnings := [Text(problem, "red")] if problem else status.render_warnings(view):
-        more = f"and {len(warnings) - 1} more: raftctl status" if warnings[1:] else ""
+        more = qualify(f"and {len(warnings) - 1} more: raftctl status") if warnings[1:] else ""
         drawn[-1] = _border("╰╯", warnings[0], columns, more)
     drawn += [Text.assemble(*pair) for pair in zip(executing, free, strict=True)]
     if rows["Jobs"]:

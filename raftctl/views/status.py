@@ -20,6 +20,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftctl.base.durations import format_age, format_duration, format_span, format_time, format_whole_seconds
+from raftctl.base.hints import qualify
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
@@ -426,8 +427,8 @@ def render_warnings(view: ClusterView) -> list[Text]:
     others = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
     return [
         *style.render_log_loss(find_truncated_nodes(view.infos.values())),
-        *(Text(text, "bold red") for text in serious),
-        *(Text(text, "bold yellow") for text in others if text),
+        *(Text(qualify(text), "bold red") for text in serious),
+        *(Text(qualify(text), "bold yellow") for text in others if text),
     ]
 
 

@@ -14,6 +14,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from raftctl.base.hints import qualify
 from raftctl.base.text import sanitize
 from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
@@ -77,7 +78,9 @@ def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Return a line for each node whose log has lost entries, with the command that replaces the node."""
     return [
         Text(
-            f"{name} has lost log entries that it had acknowledged; try: raftctl node replace {name}",
+            qualify(
+                f"{name} has lost log entries that it had acknowledged; try: raftctl node replace {name}"
+            ),
             style="bold red",
         )
         for name in names

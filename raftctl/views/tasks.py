@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.durations import format_age, format_duration, format_iso, format_span
+from raftctl.base.hints import qualify
 from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.client.models import (
     Attempt,
@@ -130,7 +131,7 @@ def format_outcome(task: Task) -> str:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
     if option := suggest_mem_flag([task]):
-        reason = reason.replace(option, f": raftctl retry {task.task_id}{option}")
+        reason = reason.replace(option, qualify(f": raftctl retry {task.task_id}{option}"))
     return f"{text}: {reason}" if reason else text
 
 
@@ -159,7 +160,9 @@ def render_task(task: Task, now: int) -> Group:
         ("state", style.colorize(str(task.state))),
         (
             "paused",
-            f"until `raftctl resume {task.task_id}`" if task.paused and not task.state.terminal else None,
+            qualify(f"until `raftctl resume {task.task_id}`")
+            if task.paused and not task.state.terminal
+            else None,
         ),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
@@ -295,7 +298,7 @@ def render_job(found: Job, now: int, failed: Sequence[FailureGroup] = ()) -> Ren
             ("progress", style.render_progress(found.ended / found.total if found.total else 1.0)),
             ("states", counts),
             ("evicted", format_eviction(found) if found.evicted_count else None),
-            ("paused", f"until `raftctl resume {found.job_id}`" if found.paused else None),
+            ("paused", qualify(f"until `raftctl resume {found.job_id}`") if found.paused else None),
             ("failures", _lines(failures.format_groups(failed))),
             ("max failures", str(found.max_failures) if found.max_failures else None),
             ("at once", f"at most {pluralize(found.max_running, 'task')}" if found.max_running else None),
@@ -380,6 +383,15 @@ def _result(task: Task) -> str | None:
     if text is None:
         return f"{found['size_bytes']} bytes"
     return text if len(text) <= 200 else f"{text[:200]}…"
+
+
+def qualify_explanation(explanation: Explanation) -> Explanation:
+    """Qualify the ``raftctl resume`` hint for a paused task. A summary can also quote task output, which is kept."""
+    waits = tuple(map(qualify, explanation.waits))
+    summary = explanation.summary
+    for original, qualified in zip(explanation.waits, waits, strict=True):
+        summary = summary.replace(original, qualified)
+    return replace(explanation, summary=summary, waits=waits)
 
 
 def render_explanation(found: Explanation) -> RenderableType:

@@ -69,11 +69,11 @@ async def bench(
             _check_failover(status)
         if status.pending or status.running:
             notify(options, f"note: the figures are lower than usual, because of {_describe_load(status)}")
-        selected, skipped = _select_measurements(status, names or (), is_local=options.address is None)
+        selected, skipped = _select_measurements(status, names or (), is_local=options.target.is_local)
         budget_s = duration_s / (len(selected) + kill_leader)
         bench = Workbench(client)
         show("looking at the disks")
-        baseline = await measurements.probe_baseline(bench, local=options.address is None)
+        baseline = await measurements.probe_baseline(bench, local=options.target.is_local)
         results: dict[str, BenchResult] = {}
         rows: list[dict[str, Any]] = []
         for name in selected:

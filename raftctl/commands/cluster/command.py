@@ -10,10 +10,11 @@ from typing import Annotated
 
 import typer
 
+from raftctl.base.hints import qualify
 from raftctl.base.text import pluralize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify
+from raftctl.cli.output import emit, notify, suggest
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
@@ -174,7 +175,7 @@ async def up(
             "raftctl run echo hello" if allows_shell else "raftctl submit noop --wait",
             *FIRST_COMMANDS,
         )
-        notify(options, "try: " + "\n     ".join(examples if from_ is None else RESTORED_COMMANDS))
+        suggest(options, "try: " + "\n     ".join(examples if from_ is None else RESTORED_COMMANDS))
 
 
 def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeRecord, ...]:
@@ -323,7 +324,7 @@ async def use(
       raftctl cluster use anna.join
     """
     if is_path(cluster_name):
-        options.cluster = None  # keep `-c FILE` out of hints
+        options.set_option("cluster", None)  # keep `-c FILE` out of hints
         target = os.path.abspath(os.path.expanduser(cluster_name))  # noqa:ASYNC240  # nothing else runs
         if join_file.read(Path(target)).role == join_file.WORKER:
             raise UsageError(f"{cluster_name} is for workers", "raftctl cluster invite NAME --role submitter")
@@ -363,7 +364,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
     else:
         summary = "started nothing" if result.failures else f"already running, {size}"
     for warning in _iter_warnings(record, result):
-        notify(options, f"warning: {warning}")
+        suggest(options, f"warning: {warning}")
     payload = {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,
@@ -371,7 +372,8 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "already_running": not result.created and not result.started,
         "started": result.started,
         "failed": [
-            {"id": error.node, "reason": error.message, "try": error.try_} for error in result.failures
+            {"id": error.node, "reason": error.message, "try": qualify(error.try_)}
+            for error in result.failures
         ],
         "leader": result.leader,
         "elapsed_ms": round(elapsed_s * 1000),

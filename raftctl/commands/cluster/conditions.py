@@ -50,7 +50,7 @@ async def wait(
         problem = error.message.replace("timed out", f"timed out after {timeout_s:g} s", 1)
         raise WaitTimedOut(problem, "raftctl status, or a longer --timeout") from None
     status = latest[0].status
-    cluster = options.cluster_name() if options.address is None else status.cluster_id
+    cluster = options.cluster_name() if options.target.is_local else status.cluster_id
     payload = {
         "cluster": cluster,
         "condition": for_,

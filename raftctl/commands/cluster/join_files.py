@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
+from raftctl.base.hints import qualify
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify
+from raftctl.cli.output import emit, notify, suggest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import RaftdError, Unauthenticated
 from raftctl.client.models import TaskState
@@ -21,7 +22,7 @@ from raftctl.cluster import join_files
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.up_options import ALLOW_NONE, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftctl.discovery.target import validate_cluster_name
 from raftctl.errors import UsageError, attach_filename
 from raftd.security import join_file
@@ -152,7 +153,9 @@ async def invite(
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
     validity = (
-        f"for {format_duration(duration_ms)}" if duration_ms else f"until raftctl cluster uninvite {name}"
+        f"for {format_duration(duration_ms)}"
+        if duration_ms
+        else qualify(f"until raftctl cluster uninvite {name}")
     )
     emit(
         options,
@@ -166,7 +169,7 @@ async def invite(
 
 def find_join_file(options: GlobalOptions) -> Path:
     """Return the join file that this command connects with. Raises UsageError inside a task, which has none."""
-    endpoints = find_endpoints(options.cluster, options.address)
+    endpoints = locate(options.target)
     if endpoints.join_file:
         return Path(endpoints.join_file)
     if not endpoints.cluster:
@@ -206,7 +209,7 @@ async def uninvite(
     emit(options, {"name": name, "workers": list(workers)}, [name], lambda: text)
     if any(workers.values()):
         hint = f"to lock them out at once: raftctl cluster uninvite {name} --now"
-        notify(options, "note: their tasks start elsewhere when their leases have ended" if now else hint)
+        suggest(options, "note: their tasks start elsewhere when their leases have ended" if now else hint)
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have revoked its own invitation
@@ -219,7 +222,7 @@ async def uninvite(
         if not workers and [task async for task in unfinished]:
             listing = f"raftctl -q task list --owner {name} --state pending --state running"
             notify(options, f"note: the tasks of {name} are not cancelled")
-            notify(options, f"to cancel them: raftctl cancel $({listing})")
+            suggest(options, f"to cancel them: raftctl cancel $({listing})")
 
 
 async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nodes: Collection[str]) -> None:
@@ -234,7 +237,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
             options,
             f"warning: cannot list the schedules that tasks on {', '.join(nodes)} have submitted: {error}",
         )
-        notify(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
+        suggest(options, "to look for submitted_on later: raftctl task list --state scheduled -o json")
         return
     ids = []
     for task in tasks:
@@ -246,7 +249,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
                 f"note: {source} has submitted the schedule {task.task_id}, which goes on: {task.title}",
             )
     if ids:
-        notify(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
+        suggest(options, f"to cancel these schedules: raftctl cancel {' '.join(ids)}")
 
 
 async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
@@ -268,7 +271,11 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
                 expiry if entry.state == "valid" else entry.state,
                 ", ".join(entry.workers),
             )
-        return table if entries else "no invitations; to make one: raftctl cluster invite NAME --role ROLE"
+        return (
+            table
+            if entries
+            else qualify("no invitations; to make one: raftctl cluster invite NAME --role ROLE")
+        )
 
     rows = [
         {

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify, progress
+from raftctl.cli.output import emit, notify, progress, suggest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
@@ -70,7 +70,7 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     if not options.for_scripts:
         notify(options, "copies of members' files do not work any more: copy them again")
         notify(options, "files of persons and workers have only the old key, but connected workers stay")
-        notify(options, "try: raftctl cluster update-file FILE...")
+        suggest(options, "try: raftctl cluster update-file FILE...")
 
 
 def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:

@@ -14,7 +14,7 @@ from raftctl.commands.cluster.local import Name
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
-from raftctl.discovery.target import chosen_address, default_cluster
+from raftctl.discovery.target import Target, default_cluster
 
 
 async def list_(options: GlobalOptions) -> None:
@@ -75,7 +75,7 @@ async def _build_list_row(name: str) -> dict[str, Any]:
     directory = ClusterDirectory(name)
     row: dict[str, Any] = {
         "name": name,
-        "in_use": chosen_address() is None and default_cluster() == name,
+        "in_use": Target().is_local and default_cluster() == name,
         "directory": str(directory.path),
     }
     try:

@@ -9,7 +9,7 @@ import typer
 
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import notify, print_error, progress
+from raftctl.cli.output import print_error, progress, suggest
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -60,7 +60,7 @@ def open_launcher(
                 directory,
                 options.timeout_s(timeout_s),
                 show,
-                lambda text: notify(options, f"note: {text}"),
+                lambda text: suggest(options, f"note: {text}"),
                 moved,
             )
     except StartFailed as failure:
@@ -68,5 +68,5 @@ def open_launcher(
             print_error("\n  ".join((f"last log lines of {error.node}:", *error.log_lines)))
         raise
     except (asyncio.CancelledError, KeyboardInterrupt):
-        notify(options, f"interrupted; to go on: {resume_hint or format_command(options.argv)}")
+        suggest(options, f"interrupted; to go on: {resume_hint or format_command(options.argv)}")
         raise

@@ -29,6 +29,7 @@ START_TIMEOUT_S = 30.0
 
 _OWN_PATHS = (
     "page",
+    "command-prefix",
     "messages",
     "tasks",
     "failures",
@@ -73,10 +74,16 @@ async def dashboard(
     from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
     await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
-    record = ClusterDirectory(options.cluster_name()).read() if options.address is None else None
+    record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
     actions = {} if record is None else _node_actions(options, can_cut=record.options.fault_injection)
     is_slow = record is not None and record.options.slow
-    pages = Dashboard(client, client.heading or client.title, actions, is_slow=is_slow)
+    pages = Dashboard(
+        client,
+        client.heading or client.title,
+        actions,
+        is_slow=is_slow,
+        command_prefix=options.target.command_prefix,
+    )
     await serve_page(
         options, port, partial(pages.create_app, url=url), before_token="/#", opens=open_, url=url
     )

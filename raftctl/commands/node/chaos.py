@@ -134,7 +134,7 @@ async def _add_cuts(
     members = {node.name for node in record.members}
     groups = partitions.find_exact_groups(directory.read_partitions(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
-        output.notify(
+        output.suggest(
             options,
             f"note: no group has a majority of the {len(members)} members, so the cluster accepts nothing now; "
             "to connect them again: raftctl heal",

@@ -53,7 +53,7 @@ async def _fetch_nodes(
     options: GlobalOptions, client: AsyncClient
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
     """Return the cluster view (None if a local cluster is unreachable) and the node rows by name."""
-    directory = ClusterDirectory(options.cluster_name()) if options.address is None else None
+    directory = ClusterDirectory(options.cluster_name()) if options.target.is_local else None
     try:
         view = await client.cluster_view(
             timeout_s=options.timeout_s(PROBE_TIMEOUT_S), leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S)

@@ -32,7 +32,7 @@ from raftctl.commands.cluster.join_files import find_join_file, format_members, 
 from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Node
 from raftctl.discovery.cluster_record import NodeRecord
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.errors import ExitCode
@@ -191,7 +191,7 @@ async def remove(
     subcommand = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
     with _begin_change(options, subcommand) as (launcher, poller):
         if not is_worker:
-            start_hint = find_endpoints(options.cluster, options.address).wake
+            start_hint = locate(options.target).wake
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
             if not members.leads and not force:
@@ -202,7 +202,7 @@ async def remove(
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.probe_node(client, name)):
-                hint = f"stop raftd there, then {_command(options, subcommand)}; or lock it out with --force"
+                hint = f"stop raftd there, then raftctl {subcommand}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", hint, ExitCode.REJECTED)
             if force:
                 await _lock_out(options, client, poller, name)
@@ -242,10 +242,10 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
         await client.admin.forget_node(name, force=True, timeout_s=poller.remaining_s)
-    output.notify(
+    output.suggest(
         options,
         f"note: {name} is locked out; its tasks start elsewhere when their leases have ended. Its join file may still "
-        f"admit new workers; to prevent that: {_command(options, f'cluster uninvite {invitation}')}",
+        f"admit new workers; to prevent that: raftctl cluster uninvite {invitation}",
     )
 
 
@@ -256,10 +256,10 @@ def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, su
     """Raise UsageError if a new node's name or address is missing or invalid. `subcommand` is used in hints."""
     if name == "":  # typically an unset shell variable
         raise UsageError("the name of the new node is empty", format_command([*subcommand.split(), "NAME"]))
-    if options.address is None and at is not None:
+    if options.target.is_local and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
     if name is None and (
-        options.address is not None or any(node.ssh for node in _read_local_nodes(options).values())
+        not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
         suffix = "; NAME may be the old name" * subcommand.startswith("node replace")
         raise UsageError(
@@ -401,7 +401,7 @@ async def _release_name(
     if not local_nodes:  # fail early if this command's join file cannot add members
         _write_join_file(options, name, address, members, reuses_name=True)
     with _begin_change(options, subcommand, MANUAL_TIMEOUT_S) as (launcher, poller):
-        start_hint = find_endpoints(options.cluster, options.address).wake
+        start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
             reachable, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, reachable, start_hint)
@@ -413,7 +413,7 @@ async def _release_name(
         ):
             raise CliError(
                 f"{name} is removed, but its files are kept: {deficit} of its blobs have too few copies elsewhere",
-                f"raftctl doctor, then repeat the command; to delete the files: {_command(options, subcommand)} --force",
+                f"raftctl doctor, then repeat the command; to delete the files: raftctl {subcommand} --force",
                 ExitCode.REJECTED,
             )
         if launcher:
@@ -442,8 +442,8 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
     started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
     membership.check_name_is_free(await client.admin.members(), name)
     if not local_nodes and not await membership.probe_node(client, name):
-        invite = _command(options, "cluster invite workers --role worker")
-        output.notify(
+        invite = "raftctl cluster invite workers --role worker"
+        output.suggest(
             options,
             f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
@@ -468,7 +468,7 @@ async def _begin_add(
     options: GlobalOptions, subcommand: str, name: str, *, worker: bool = False, old: str = ""
 ) -> AsyncIterator[tuple[Launcher | None, Poller, NodeRecord | None]]:
     """Like `_begin_change`, but for a local cluster also start the new node and yield its record."""
-    timeout_s = TIMEOUT_S if options.address is None else MANUAL_TIMEOUT_S
+    timeout_s = TIMEOUT_S if options.target.is_local else MANUAL_TIMEOUT_S
     with _begin_change(options, subcommand, timeout_s) as (launcher, poller):
         if launcher is None:
             yield None, poller, None
@@ -531,10 +531,10 @@ def _begin_change(
             repeating ``node remove leader`` would remove a second node.
         timeout_s: the default for ``--timeout``.
     """
-    resume_hint = _command(options, subcommand)
+    resume_hint = f"raftctl {subcommand}"
     make_poller = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
     try:
-        if options.address is None:
+        if options.target.is_local:
             with open_launcher(options, timeout_s, resume_hint=resume_hint) as launcher:
                 yield launcher, make_poller(launcher.progress)
         else:
@@ -544,20 +544,15 @@ def _begin_change(
         error.try_ = resume_hint
         raise
     except asyncio.CancelledError:
-        if options.address is not None:  # `open_launcher` prints this for a local cluster
-            output.notify(options, f"interrupted; to go on: {resume_hint}")
+        if not options.target.is_local:  # `open_launcher` prints this for a local cluster
+            output.suggest(options, f"interrupted; to go on: {resume_hint}")
         raise
 
 
 def _read_local_nodes(options: GlobalOptions) -> dict[str, NodeRecord]:
     """Return the local cluster's nodes by name, or nothing if the command targets addresses or a join file."""
-    nodes = local_directory(options).require().nodes if options.address is None else ()
+    nodes = local_directory(options).require().nodes if options.target.is_local else ()
     return {node.name: node for node in nodes}
-
-
-def _command(options: GlobalOptions, subcommand: str) -> str:
-    """Return a raftctl command to suggest, with the ``--address`` of this command. `output` adds ``-c`` if needed."""
-    return f"raftctl {subcommand}" + (f" --address {options.address}" if options.address is not None else "")
 
 
 def _voter_names(members: Membership) -> list[str]:
@@ -570,8 +565,8 @@ def _format_voters(members: Membership) -> str:
 
 def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
     if removed and not options.for_scripts:
-        renew = _command(options, "cluster renew-key")
-        output.notify(
+        renew = "raftctl cluster renew-key"
+        output.suggest(
             options, f"note: {removed} still knows the secrets of the cluster; to replace them: {renew}"
         )
 
@@ -596,10 +591,10 @@ def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -
 
 def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, blob_count: int) -> None:
     if blob_count:
-        output.notify(
+        output.suggest(
             options,
             f"note: {blob_count} of the blobs of {name} have too few copies elsewhere; keep its files until "
-            f"{_command(options, 'doctor')} finds no such blobs",
+            f"raftctl doctor finds no such blobs",
         )
     if kept_dir is not None:
         output.notify(

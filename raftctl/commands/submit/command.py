@@ -64,11 +64,11 @@ class SubmitCommand(TaskCommand):
         if (
             "shell" in argv
             and "-c" in argv[argv.index("shell") :]
-            and options.cluster not in (None, *cluster_names())
+            and options.target.cluster not in (None, *cluster_names())
         ):
-            message = f"-c names a cluster, and there is no cluster {options.cluster!r}"
+            message = f"-c names a cluster, and there is no cluster {options.target.cluster!r}"
             del flags["-c"]
-            options.cluster = None  # keep `-c` out of the hint
+            options.set_option("cluster", None)  # keep `-c` out of the hint
             _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)

@@ -9,7 +9,7 @@ from typing import TextIO
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.other_tools import find_equivalent
-from raftctl.cli.output import notify
+from raftctl.cli.output import notify, suggest
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.models import Submission
@@ -29,9 +29,9 @@ _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 
 def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
     """Reject ``-c`` used as a CPU count, a script submitted as a ``python`` task, and quoting mistakes."""
-    cluster = options.cluster
+    cluster = options.target.cluster
     if cluster is not None and cluster.isdecimal() and cluster not in cluster_names():
-        options.cluster = None  # keep `-c` out of the hint
+        options.set_option("cluster", None)  # keep `-c` out of the hint
         raise UsageError(
             f"-c names a cluster, and there is no cluster {cluster!r}",
             find_equivalent(["run", "--cpus-per-task"]),
@@ -58,7 +58,9 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Warn about likely surprises when a program runs in the background."""
     if not options.for_scripts and _is_file(sys.stdout):
-        notify(options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}")
+        suggest(
+            options, f"note: stdout gets only the id of the task; for its output: raftctl logs -f {ident}"
+        )
     if submission.array is None:
         warn_literal_placeholder(options, submission.args)
 

@@ -374,7 +374,7 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
         for task in plan.prior
     }
     if [*map(signatures.get, named_ids)] != [*map(signatures.get, planned_ids)]:
-        output.notify(
+        output.suggest(
             options,
             f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
             f"other tasks or another order. To get a new job, run one task again: raftctl task purge {planned_ids[-1]}, "

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import emit, notify
+from raftctl.cli.output import emit, notify, suggest
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
@@ -177,7 +177,7 @@ async def _run(
             # Without this warning, a `while read` loop would silently stop after its first task.
             notify(options, f"note: {ident} has got all of the standard input; if it needs none: </dev/null")
         if submission.outputs:
-            notify(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
+            suggest(options, f"to get its files when it has ended: raftctl result {ident} --into DIR")
     elif submission.array is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, downloader=downloader)
     else:

@@ -160,7 +160,7 @@ class AttachedProgram:
             text = f"{task_id} may not have ended yet; to see it: raftctl task info {task_id}"
         else:
             text = f"{task_id} goes on in the cluster; to see its output: raftctl logs -f {task_id}"
-        output.notify(self._options, text)
+        output.suggest(self._options, text)
         return 128 + signum
 
 

@@ -10,7 +10,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Submission
 from raftctl.discovery.defaults import task_defaults
-from raftctl.discovery.find import find_endpoints
+from raftctl.discovery.find import locate
 from raftd.errors import InvalidRequest
 
 
@@ -19,10 +19,10 @@ class UserDefaults:
 
     def __init__(self, options: GlobalOptions, client: AsyncClient) -> None:
         self._client = client
-        if options.address is None:
+        if options.target.is_local:
             self._defaults = task_defaults(options.cluster_name(), "")
         else:
-            endpoints = find_endpoints(options.cluster, options.address)
+            endpoints = locate(options.target)
             self._defaults = task_defaults(endpoints.cluster, endpoints.join_file)
 
     def apply(self, submission: Submission) -> Submission:

@@ -40,7 +40,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
     else:
         output.notify(options, "there was nothing to cancel" + (f" for the owner {owner}" if owner else ""))
     if schedules := [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=owner)]:
-        output.notify(
+        output.suggest(
             options,
             f"note: schedules are not cancelled; to cancel them: raftctl cancel {' '.join(schedules)}",
         )

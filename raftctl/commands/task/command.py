@@ -194,9 +194,8 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
     """
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
-    reports = [
-        report async for _, report in read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))
-    ]
+    responses = read_each(tasks, lambda task: client.explain(task.task_id, stale=stale))
+    reports = [views.tasks.qualify_explanation(explanation) async for _, explanation in responses]
     is_grouped = len(task_ids) > len(ids)
     output.emit(
         options,
@@ -255,7 +254,7 @@ async def retry(
         for ident in targets:
             accepted[ident] = await client.retry(ident, failed_only=failed, mem=mem)
             if note := accepted[ident].note:
-                output.notify(options, f"note: {note}")
+                output.suggest(options, f"note: {note}")
     finally:
         if accepted:  # even after an error or Ctrl-C, so that the user does not resubmit these tasks
             output.emit(

@@ -115,7 +115,7 @@ class Downloader:
         try:
             await self.save(task)
         except asyncio.CancelledError:
-            output.notify(self._options, f"not all files were written; to get them: {hint}")
+            output.suggest(self._options, f"not all files were written; to get them: {hint}")
             raise
         except OSError as error:
             self._failures.append(CliError(format_os_error(error), hint))

@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
+from raftctl.base.hints import qualify
 from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -64,14 +65,14 @@ def report_detached(options: GlobalOptions, ids: Sequence[str]) -> None:
         return
     preview = " ".join(ids[:5]) + (" ..." if len(ids) > 5 else "")
     verb = "continues" if len(ids) == 1 else "continue"
-    output.notify(options, f"{preview} {verb} in the cluster; to cancel: raftctl cancel {preview}")
+    output.suggest(options, f"{preview} {verb} in the cluster; to cancel: raftctl cancel {preview}")
 
 
 def warn_accepted(options: GlobalOptions, accepted: Iterable[Accepted]) -> None:
     """Print the cluster's submission warnings. They concern lost results, so ``-q`` does not suppress them."""
     for reply in accepted:
         if reply.note:
-            output.print_error(options.with_cluster_option(f"warning: {reply.note}"))
+            output.print_error(qualify(f"warning: {reply.note}"))
 
 
 def warn_evicted(job: Job) -> None:
@@ -144,7 +145,7 @@ async def report_pending(
     task_id = report.task.task_id
     hint = f"raftctl task explain {task_id}"
     if not report.nodes or any(row.fits for row in report.nodes):
-        output.notify(options, f"{prefix}{report.summary}; for details: {hint}")
+        output.suggest(options, f"{prefix}{report.summary}; for details: {hint}")
         return
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # node details are optional
@@ -155,6 +156,8 @@ async def report_pending(
         reason for reason in report.nodes[0].reasons if all(reason in row.reasons for row in report.nodes)
     ]
     reason = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
-    output.notify(options, f"{prefix}no node can run {task_id} now{reason}, so it waits; for details: {hint}")
+    output.suggest(
+        options, f"{prefix}no node can run {task_id} now{reason}, so it waits; for details: {hint}"
+    )
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
         output.notify(options, f"note: {_RESOURCE_SPLIT_HINT}")

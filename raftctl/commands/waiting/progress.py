@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftctl import views
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
@@ -74,7 +75,7 @@ async def warn_paused(options: GlobalOptions, client: AsyncClient, ident: str) -
         tasks = await read_tasks(client, await client.current_task_ids(ident))
         paused = {task.job_id or task.task_id for task in tasks if task.paused and not task.state.terminal}
     ids = " ".join(sorted(paused)) or ident
-    output.notify(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
+    output.suggest(options, f"note: {ident} is paused; to let it go on: raftctl resume {ids}")
 
 
 async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
@@ -123,7 +124,8 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     rows = (await client.status(recent_count=0)).executing
     row = next((row for row in rows if row.task_id == task_id), None)
     if row is None:
-        return Text((await client.explain(task_id)).summary, no_wrap=True, overflow="ellipsis")
+        explanation = views.tasks.qualify_explanation(await client.explain(task_id))
+        return Text(explanation.summary, no_wrap=True, overflow="ellipsis")
     line = Text(f"{task_id} ", no_wrap=True, overflow="ellipsis")
     if row.progress is not None:
         line.append_text(render_bar(row.progress, BAR_WIDTH)).append(f" {row.progress:.0%}, {row.node}")

@@ -157,7 +157,7 @@ async def print_outputs(
             _print_task(options, task, logs, attempt, tail)
         if omitted := reasons.total() - len(reasons):
             text = f"{pluralize(omitted, 'more task')} ended in the same way without running"
-            output.notify(options, f"{text}; to see all: raftctl task list --job {ident}")
+            output.suggest(options, f"{text}; to see all: raftctl task list --job {ident}")
     if is_empty and failed_only:
         output.notify(options, "none of these tasks has failed")
 

@@ -219,7 +219,7 @@ async def _summarize(
         failed = [task for failure in failures for task in failure.tasks]
         # A graph cannot be retried as a whole.
         target = f"{job.job_id} --failed" if job.kind else " ".join(task.task_id for task in failed) or "TASK"
-        output.notify(
+        output.suggest(
             options, f"to run the failed tasks again: raftctl retry {target}{suggest_mem_flag(failed)}"
         )
 
@@ -233,7 +233,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         raise
     for reply in replies:
         hint = f"to run them again: raftctl retry {reply.id} --failed"
-        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
+        output.suggest(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:

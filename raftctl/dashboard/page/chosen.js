@@ -154,7 +154,7 @@ export class Chosen {
       place.replaceChildren(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
     } else if (data.byteLength && kind !== 'shell') { // the result of a program is the end of its output
       const text = new TextDecoder().decode(data.slice(0, LONGEST_RESULT))
-      const shown = text.includes('\0') ? `${count(data.byteLength)} bytes. To save them: raftctl result ${id} -o FILE`
+      const shown = text.includes('\0') ? `${count(data.byteLength)} bytes. To save them: ${find('command-prefix').textContent} result ${id} -o FILE`
         : data.byteLength > LONGEST_RESULT ? `${text}…` : text
       place.replaceChildren(create('p', { textContent: 'Result', className: 'soft' }), create('pre', { textContent: shown, tabIndex: 0 }))
     }
@@ -175,7 +175,7 @@ export class Chosen {
           const isInWindow = isFirst || (bottom > 0 && bottom <= innerHeight + 1)
           isFirst = false
           text += more
-          if (text.length > LONGEST_OUTPUT) text = `[all of it: raftctl logs ${id}]\n…${text.slice(-LONGEST_OUTPUT)}`
+          if (text.length > LONGEST_OUTPUT) text = `[all of it: ${find('command-prefix').textContent} logs ${id}]\n…${text.slice(-LONGEST_OUTPUT)}`
           write(output, text)
           if (isAtEnd) output.scrollTop = output.scrollHeight
           if (isInWindow && output.getBoundingClientRect().bottom > innerHeight) output.scrollIntoView({ block: 'end' })

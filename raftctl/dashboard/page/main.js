@@ -3,9 +3,9 @@
 import { showError, whenDone } from './actions.js'
 import { Chosen } from './chosen.js'
 import { Cluster } from './cluster.js'
-import { messages, speed } from './connection.js'
+import { get, isLive, messages, speed } from './connection.js'
 import { Elections } from './election.js'
-import { go } from './elements.js'
+import { find, go, write } from './elements.js'
 import { RATE_MS, showHead } from './head.js'
 import { Jobs } from './jobs.js'
 import { Raft } from './raft.js'
@@ -93,6 +93,9 @@ async function follow() {
         const hadState = cluster.state
         cluster.take(message)
         if (!hadState) followAddress().catch(showError)
+        if (isLive && message.type === 'everything') {
+          get('/command-prefix').then(prefix => write(find('command-prefix'), prefix), showError)
+        }
         if (message.type !== 'logs' && message.type !== 'raft') {
           tasks.expire()
           chosen.expire()

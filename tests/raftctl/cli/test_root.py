@@ -159,7 +159,9 @@ def test_an_interrupted_command_exits_with_130(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupted)
-    monkeypatch.setattr("raftctl.cli.suggestions.suggest_correction", interrupted)  # while an error is reported
+    monkeypatch.setattr(
+        "raftctl.cli.suggestions.suggest_correction", interrupted
+    )  # while an error is reported
     for word in ("status", "stauts"):
         code, _, err = said(capsys, word)
         assert code == ExitCode.INTERRUPTED
@@ -221,14 +223,14 @@ def test_the_cluster_is_chosen_in_the_documented_order(
     assert asked.cluster_name() == "in-use"
     monkeypatch.setenv("RAFTCTL_CLUSTER", "of-env")
     assert asked.cluster_name() == "of-env"
-    asked.cluster = "of-option"
+    asked.set_option("cluster", "of-option")
     assert asked.cluster_name() == "of-option"
     monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
     assert asked.cluster_name() == "of-option"
-    asked.cluster = None
+    asked.set_option("cluster", None)
     with pytest.raises(UsageError, match="RAFTCTL_ADDRESS chooses the nodes"):
         asked.cluster_name()
-    asked.cluster = "../etc"
+    asked.set_option("cluster", "../etc")
     with pytest.raises(UsageError, match="not a valid cluster name"):
         asked.cluster_name()
 

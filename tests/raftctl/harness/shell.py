@@ -44,7 +44,9 @@ class Shell:
         addresses = ",".join(node.address for node in self._cluster.nodes.values() if not node.is_worker)
         code = run(["--address", addresses, *words])
         said = self._capture.readouterr()
-        return Ran(code, said.out, said.err)
+        # Hints repeat the flag that this shell added. test_hints.py covers that.
+        out, err = (text.replace(f"raftctl --address {addresses} ", "raftctl ") for text in said)
+        return Ran(code, out, err)
 
 
 Raftctl = Callable[..., Ran]

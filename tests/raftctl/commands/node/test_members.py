@@ -26,7 +26,7 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     ran = shell("node", "add", "n4", "--at", at, "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "  raftd run --join-file n4.join\nerror: timed out: n4 has not started: " in ran.err
-    assert f"try: raftctl node add n4 --at {at} --address 127.0.0.1:" in ran.err
+    assert f"try: raftctl node add n4 --at {at}" in ran.err
     assert cluster.asked("AddMember") == 0
     ran = shell("node", "add", "w1", "--worker", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
@@ -77,7 +77,7 @@ def test_a_removal_that_may_have_happened_is_continued_by_name(
     cluster.nodes["n1"].failures["RemoveMember"] = [Failure("outcome_unknown")]
     ran = shell("node", "remove", "leader")
     assert ran.code == ExitCode.UNAVAILABLE
-    assert "try: raftctl node remove n1 --address " in ran.err
+    assert "try: raftctl node remove n1" in ran.err
     assert (
         shell("node", "remove", "n1").out
         == "removed n1; stop it now, and never start it again; voters: n2, n3\n"
