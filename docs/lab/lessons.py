@@ -1,8 +1,8 @@
 """The lessons, and the rules that a student can switch off.
 
-A lesson is a scenario (see ``tests.raftd.raft.scenario``) in ``scenarios/``. Its first three comments are its title, its
-question and its answer. Each later comment is the narration of the commands below it. The commands before the first
-narration only prepare the cluster, so the lab does not show their steps.
+A lesson is a scenario (see ``tests.raftd.raft.scenario``) in ``scenarios/``. Its first three comments are its title,
+its question and its answer. Each later comment is the narration of the commands below it. The commands before the
+first narration only prepare the cluster, so the lab does not show their steps.
 
 The solution of a rule is a lesson with the name of that rule. Its file shows the effects with the rule switched on.
 """

@@ -1,4 +1,4 @@
-"""The recipes of docs/recipes.md. ``tests/external/test_bioinformatics.py`` runs the sample sheet, and ``tests/external/test_plugins.py`` runs Snakemake."""
+"""The recipes in docs/recipes.md, except the sample sheet and Snakemake, which tests/external covers."""
 
 import gzip
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""A real Kubernetes with one node, on hosts of ``tests/support/hosts.py``. ``scripts/nightly`` installs its programs."""
+"""A real single-node Kubernetes on ``tests.support.hosts``. ``scripts/nightly`` installs its binaries."""
 
 import json
 import os

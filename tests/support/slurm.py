@@ -1,4 +1,4 @@
-"""A real Slurm on one host of ``tests.support.hosts``. It needs Debian's packages slurmctld, slurmd and slurm-client."""
+"""A real Slurm on one test host. Requires the Debian packages slurmctld, slurmd and slurm-client."""
 
 from tests.support.hosts import Host
 from tests.support.waiting import wait_until

@@ -1,6 +1,7 @@
 """The dates of schedules, compared with the recorded times at which Debian's cron 3.0pl1 has started a command.
 
-A case has the fields, the time at which cron starts, and its first runs. ``test_real_cron.py`` checks them with the real cron.
+A case has the fields, the time at which cron starts, and its first runs. ``test_real_cron.py`` checks them with the
+real cron.
 """
 
 from datetime import datetime

@@ -1,4 +1,4 @@
-"""The lessons show what their texts say. ``tests/raftd/raft/test_scenarios.py`` checks their effects with all rules on."""
+"""Each lesson shows what it claims. ``tests/raftd/raft/test_scenarios.py`` runs them with all rules enabled."""
 
 import pytest
 from msgspec import json

@@ -1,4 +1,4 @@
-"""``cluster up --hosts``, with a stand-in for ssh that runs a local shell. tests/external/test_ssh.py has a real one."""
+"""``cluster up --hosts`` with a fake ssh that runs a local shell. tests/external/test_ssh.py uses the real one."""
 
 import os
 import re

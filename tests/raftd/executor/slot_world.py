@@ -1,7 +1,7 @@
 """The slots of a node in memory: a ``SlotCore``, and slot processes that do only what a test tells them.
 
-Tests of the core use ``SlotWorld``. The simulator (``tests.verification.sim``) uses ``FakeProcess`` and ``check_agreement`` with the
-real pool.
+Tests of the core use ``SlotWorld``. The simulator (``tests.verification.sim``) uses ``FakeProcess`` and
+``check_agreement`` with the real pool.
 """
 
 from __future__ import annotations

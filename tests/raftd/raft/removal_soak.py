@@ -5,7 +5,8 @@ nodes that know about its removal refuse its messages, and its process ends when
 refused it. The removed node may have been the only one that knew that its removal is committed. The others then still
 count it as a voter, and may need its vote to elect a leader. So it must not end before they know about the removal.
 
-`leave(seed)` is one run; the same seed gives the same run. For a long test: ``python -m tests.raftd.raft.removal_soak 0 10000``.
+`leave(seed)` is one run; the same seed gives the same run. For a long test:
+``python -m tests.raftd.raft.removal_soak 0 10000``.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""How the oracle reports a violation. ``tests.verification.mutants`` shows that it finds the broken rules of the core."""
+"""How the oracle reports a violation. The mutation tests show that it detects broken Raft rules."""
 
 import pytest
 

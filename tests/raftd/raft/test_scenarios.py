@@ -1,7 +1,7 @@
 """Every scenario in ``scenarios/``, and every lesson of the lab, has the effects that are written in its file.
 
-``UPDATE_SCENARIOS=1 scripts/test tests/raftd/raft/test_scenarios.py`` writes the current effects into the files. Review the
-difference.
+``UPDATE_SCENARIOS=1 scripts/test tests/raftd/raft/test_scenarios.py`` writes the current effects into the files.
+Review the difference.
 """
 
 import os

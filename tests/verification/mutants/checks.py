@@ -1,8 +1,8 @@
 """Runs one kind of check on the source code in the current directory.
 
-``campaign`` starts it as ``python -m tests.verification.mutants.checks``. It repeats the check with different random seeds until it
-fails, and reports the broken invariant. It prints a line of JSON before each seed and one for the result. If the
-process hangs, ``campaign`` therefore knows the seed.
+``campaign`` starts it as ``python -m tests.verification.mutants.checks``. It repeats the check with different random
+seeds until it fails, and reports the broken invariant. It prints a line of JSON before each seed and one for the
+result. If the process hangs, ``campaign`` therefore knows the seed.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class Mutant:
         edits: the patch.
         checks: checks that may detect the broken rule. Checks that never run the patched code are left out.
         tests: unit test files, for rules that no other check covers.
-        focus: kind of problem on which the simulator's plans concentrate (``tests.verification.sim.plan``); None for random plans.
+        focus: problem area that the simulator's plans concentrate on (see ``sim.plan``); None for random plans.
     """
 
     name: str

@@ -1,7 +1,7 @@
 """Simulated slot processes, and the supervisor that starts and kills them.
 
-They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real ``SlotPool``. An attempt
-only takes time, and returns blobs.
+They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real
+``SlotPool``. An attempt only takes time, and returns blobs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Converts the history of a run into one history for each task, for the checker in `tests.verification.linearizability`.
+"""Splits the history of a run into per-task histories for the linearizability checker.
 
 A task is identified by the id of the request that submitted it, and by its position in that request.
 

@@ -1,4 +1,4 @@
-"""Random work with two names, on three members and the real SDK in simulated time. ``test_selectors.py`` starts this."""
+"""Random submissions under two names, with three members and the real SDK in simulated time (``test_selectors.py``)."""
 
 import asyncio
 import os
