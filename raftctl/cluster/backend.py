@@ -9,8 +9,9 @@ from typing import Protocol
 
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import resource_split, spawn, start_errors
+from raftctl.cluster import spawn, start_errors
 from raftctl.cluster.ports import is_listening
+from raftctl.cluster.resource_split import assign_labels
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -43,8 +44,8 @@ STATE_BY_SIGNAL: dict[int, ProcessState] = {
 class LaunchStatus(Enum):
     """The per-node result of `Backend.launch`."""
 
-    STARTED = "it has a new process"
-    WAITING = "a later call will start it"
+    STARTED = "a process was spawned"
+    WAITING = "deferred to a later call"
 
 
 class Backend(Protocol):
@@ -105,9 +106,7 @@ class LocalBackend:
     ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Spawn the nodes that are down, throttling workers to `MAX_STARTING_WORKERS`."""
         if not self._labels:
-            self._labels = resource_split.assign_labels(
-                self._directory, record, [node.name for node in nodes]
-            )
+            self._labels = assign_labels(self._directory, record, [node.name for node in nodes])
         self._starting = [node for node in self._starting if node in nodes and not is_listening(node.port)]
         results: dict[str, LaunchStatus | StartFailed] = {}
         for node in nodes:
@@ -134,12 +133,12 @@ class LocalBackend:
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
         labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
-        command = spawn.raftd()[
-            "run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved
-        ]
+        args = ["run", *spawn.build_run_args(directory, record, node), *labels, *["--moved"] * moved]
         environment = spawn.build_environment(directory.marker(record, name))
         try:
-            process = spawn.spawn(command, directory.join_file(node), directory.node(name), environment)
+            process = spawn.spawn(
+                spawn.raftd()[args], directory.join_file(node), directory.node(name), environment
+            )
             self._processes[name] = process
             if (identity := identify(process.pid)) is not None:
                 directory.write_process(name, identity)
@@ -161,19 +160,15 @@ class LocalBackend:
     async def signal(self, names: Sequence[str], signum: int) -> list[str]:
         """Signal the running nodes and wait for their process state to change."""
         running = {name: self._directory.live_process(name) for name in names}
-        changed = {
-            name: process for name, process in running.items() if process and send_signal(process, signum)
-        }
-        await _wait_for_state(changed.values(), STATE_BY_SIGNAL[signum], SIGNAL_TIMEOUT_S)
+        changed = {name: proc for name, proc in running.items() if proc and send_signal(proc, signum)}
+        await _await_state(changed.values(), STATE_BY_SIGNAL[signum], SIGNAL_TIMEOUT_S)
         return list(changed)
 
     async def stop(self, names: Collection[str], *, graceful: bool) -> list[str]:
         """Stop the nodes and their orphans, escalating to SIGKILL after the grace period."""
         directory, record = self._directory, self._record
         targets = {name: process for name in names if (process := directory.live_process(name)) is not None}
-        survivors = [
-            name for name in directory.processes() if name not in targets and directory.live_process(name)
-        ]
+        survivors = set(filter(directory.live_process, directory.processes())) - targets.keys()
         if targets:
             self._progress(f"stopping {', '.join(targets)}")
         for process in targets.values():
@@ -197,9 +192,7 @@ class LocalBackend:
                 process.returncode = 0  # suppress Popen's warning about a still-running child
 
 
-async def _wait_for_state(
-    processes: Collection[ProcessIdentity], state: ProcessState, timeout_s: float
-) -> None:
+async def _await_state(processes: Collection[ProcessIdentity], state: ProcessState, timeout_s: float) -> None:
     """Wait up to `timeout_s` for every process to reach `state` or exit."""
 
     async def poll() -> str:
@@ -212,7 +205,7 @@ async def _wait_for_state(
 
 async def _kill_after(processes: Collection[ProcessIdentity], grace_s: float) -> None:
     """Wait for the processes to exit, killing any that outlast `grace_s`."""
-    await _wait_for_state(processes, ProcessState.GONE, grace_s)
+    await _await_state(processes, ProcessState.GONE, grace_s)
     for process in processes:
         send_signal(process, signal.SIGKILL)
-    await _wait_for_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)
+    await _await_state(processes, ProcessState.GONE, SIGNAL_TIMEOUT_S)

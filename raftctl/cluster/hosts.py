@@ -45,9 +45,7 @@ REFRESH_INTERVAL_S = 1.0
 LOGOUT_DELAY_S = 2.0
 """How long a host may take to kill an ssh session's processes after logout."""
 
-_HOST_PATTERN = re.compile(
-    r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII
-)
+_HOST_RE = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<port>[0-9]{1,5}))?", re.ASCII)
 
 # Prepended to every script; $node is the node's relative directory. Nodes are identified by command line because a
 # dropped connection could leave a pid file unwritten, and pids are reused after a reboot. The [r] keeps the pattern
@@ -82,37 +80,26 @@ def parse_hosts(
         UsageError: a host is invalid, is duplicated, or already runs an `existing` node.
     """
     nodes: list[NodeRecord] = []
-    short_names = Counter(
-        spec.rpartition("@")[2].split(":")[0].split(".")[0] for spec in (*members, *workers)
-    )
-    for position, spec in enumerate((*members, *workers)):
-        is_worker, match = position >= len(members), _HOST_PATTERN.fullmatch(spec)
+    specs = (*members, *workers)
+    label_uses = Counter(spec.rpartition("@")[2].split(":")[0].split(".")[0] for spec in specs)
+    for position, spec in enumerate(specs):
+        is_worker, match = position >= len(members), _HOST_RE.fullmatch(spec)
         if match is None or (match["port"] and (is_worker or not 0 < int(match["port"]) < 65535)):
             raise UsageError(
                 f"{spec!r} is not a host", "m1 or anna@m1; for a member also m1:7411, with the port of raftd"
             )
-        host, short_name = ssh.resolve_host(match["target"]), match["host"].split(".")[0]
-        name = (
-            short_name
-            if short_names[short_name] == 1 and not short_name.isdecimal()
-            else match["host"].replace(".", "-")
-        )
-        if duplicate := next(
-            (node for node in (*existing, *nodes) if name == node.name or host == node.host), None
-        ):
-            raise UsageError(
-                f"{spec}: this host is named twice, also as {duplicate.ssh}", "name each host once"
-            )
+        host, label = ssh.resolve_host(match["target"]), match["host"].split(".")[0]
+        name = label if label_uses[label] == 1 and not label.isdecimal() else match["host"].replace(".", "-")
+        if clash := next((n for n in (*existing, *nodes) if name == n.name or host == n.host), None):
+            raise UsageError(f"{spec}: this host is named twice, also as {clash.ssh}", "name each host once")
         if check_name("the host", name) == LEADER:
             raise UsageError(
                 f"{name!r} cannot be the name of a node", "give the host an alias in ~/.ssh/config"
             )
         port = int(match["port"] or DEFAULT_PORT)
         nodes.append(NodeRecord(name, "", port, worker=is_worker, host=host, ssh=match["target"]))
-    loopback_nodes = [node for node in nodes if is_loopback(node.host)]
-    if len(loopback_nodes) < len(nodes) and (
-        member := next((node for node in loopback_nodes if not node.worker), None)
-    ):
+    loopback = [node for node in nodes if is_loopback(node.host)]
+    if len(loopback) < len(nodes) and (member := next((node for node in loopback if not node.worker), None)):
         raise UsageError(
             f"other hosts cannot reach {member.name} at {member.host}", "the name by which they know it"
         )
@@ -146,9 +133,7 @@ class SshBackend:
 
     async def _check_version(self, record: ClusterRecord, node: NodeRecord) -> None:
         raftd = record.options.raftd
-        output = await self._get_shell(node.name, node.ssh).run(
-            f"{_quote_program(raftd)} version || [ $? = 127 ]"
-        )
+        output = await self._connect(node.name, node.ssh).run(f"{_quote_path(raftd)} version || [ $? = 127 ]")
         if (versions := re.findall(r"^raftd (\S+)$", output, re.MULTILINE)) != [__version__]:
             problem = (
                 f"it has raftd {versions[0]}, not {__version__}" if versions else f"it has no program {raftd}"
@@ -161,9 +146,8 @@ class SshBackend:
 
     async def _refresh_node(self, name: str) -> None:
         directory = self._directory
-        processes, identity, stderr, log, error, join_text = (await self._run(name, _STATUS_SCRIPT)).split(
-            "\0", 5
-        )
+        output = await self._run(name, _STATUS_SCRIPT)
+        processes, identity, stderr, log, error, join_text = output.split("\0", 5)
         if fields := processes.split():
             state = ProcessState.PAUSED if fields[1].startswith("T") else ProcessState.RUNNING
             directory.remote_status[name] = NodeStatus(state, str(state), int(fields[0]))
@@ -239,7 +223,7 @@ class SshBackend:
             {script}
             rm -f {ERROR}
             detach=$(command -v setsid)
-            RAFTCTL_STARTED=$node ${{detach:+setsid}} {_quote_program(options.raftd)} run --join-file="$dir/node.join" \\
+            RAFTCTL_STARTED=$node ${{detach:+setsid}} {_quote_path(options.raftd)} run --join-file="$dir/node.join" \\
                 --data-dir="$dir/{DATA}" --log-file="$dir/{LOG}" --error-file="$dir/{ERROR}" \\
                 {join(args)} >{STDERR} 2>&1 &
             until look; [ -n "${{own##* setsid *}}" ] || ! alive $!; do sleep 0.1; done
@@ -313,15 +297,11 @@ class SshBackend:
                 changed.add(name)
 
         failures = await self._fan_out(names, apply)
-        changed_names = [name for name in names if name in changed]
+        applied = [name for name in names if name in changed]
         if failures:
-            raise HostsFailed(
-                f"this was done only for {', '.join(changed_names)}"
-                if changed_names
-                else "this was not done",
-                failures,
-            )
-        return changed_names
+            summary = f"this was done only for {', '.join(applied)}" if applied else "this was not done"
+            raise HostsFailed(summary, failures)
+        return applied
 
     async def _fan_out(
         self, names: Collection[str], action: Callable[[str], Awaitable[None]]
@@ -338,28 +318,24 @@ class SshBackend:
                 return failure
             return None
 
-        return [
-            failure for failure in await asyncio.gather(*map(capture_failure, names)) if failure is not None
-        ]
+        return [failure for failure in await asyncio.gather(*map(capture_failure, names)) if failure]
 
     async def _run(self, name: str, script: str, extra_s: float = 0) -> str:
         try:
-            host_file = decode(read_small(self._directory.host_file(name)), HostFile)
+            host = decode(read_small(self._directory.host_file(name)), HostFile)
         except ValueError as error:
             raise ssh.HostError(
                 f"its host.json is damaged: {error}", "raftctl cluster down --purge"
             ) from None
-        return await self._get_shell(name, host_file.ssh).run(
-            f"node={quote(host_file.path)}{_PRELUDE}{script}", extra_s
-        )
+        return await self._connect(name, host.ssh).run(f"node={quote(host.path)}{_PRELUDE}{script}", extra_s)
 
-    def _get_shell(self, name: str, target: str) -> ssh.Shell:
+    def _connect(self, name: str, target: str) -> ssh.Shell:
         if name not in self._shells:
             self._shells[name] = ssh.Shell(target)
         return self._shells[name]
 
 
-def _quote_program(raftd: str) -> str:
+def _quote_path(raftd: str) -> str:
     """Shell-quote the ``--raftd`` path, resolving a relative path against the remote home directory."""
     is_relative = "/" in raftd and not raftd.startswith("/")
     return '"$HOME"/' + quote(raftd.removeprefix("~/")) if is_relative else quote(raftd)

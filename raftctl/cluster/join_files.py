@@ -60,10 +60,8 @@ def prepare(
         from raftd.backup.archive import RestoreSource
 
         source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name), backup.accept_loss))
-    files = {
-        directory / f"{member.name}.join": member
-        for member in join_file.prepare(cluster, addresses, allow, source, names)
-    }
+    members = join_file.prepare(cluster, addresses, allow, source, names)
+    files = {directory / f"{member.name}.join": member for member in members}
     check_overwrite(files, force=force)
     for path, content in files.items():
         with attach_filename(path):
@@ -84,17 +82,13 @@ def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
     """Write the join file for a member that is about to be added."""
     template = join_file.read(directory.newest_join_file(record))
-    _write(
-        directory.join_file(node), template.for_new_member(node.name, node.address, _format_members(record))
-    )
+    _write(directory.join_file(node), template.for_new_member(node.name, node.address, _member_specs(record)))
 
 
 async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, client: AsyncClient) -> None:
     """Create the workers' invitation and join file, unless a valid one exists."""
     path = directory.invitation_file
-    valid_names = {
-        invitation.name for invitation in await client.admin.invitations() if invitation.state == "valid"
-    }
+    valid_names = {entry.name for entry in await client.admin.invitations() if entry.state == "valid"}
     if path.exists() and join_file.read(path).name in valid_names:
         return
     path.unlink(missing_ok=True)  # an interruption must not leave the stale token under a valid name
@@ -103,7 +97,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     name = next(name for name in names if name not in valid_names)
     token = await client.admin.invite(name, join_file.WORKER)
     template = join_file.read(directory.newest_join_file(record))
-    content = template.for_invitation(name, join_file.WORKER, token, _format_members(record))
+    content = template.for_invitation(name, join_file.WORKER, token, _member_specs(record))
     _write(directory.invitation_file, content)
 
 
@@ -120,12 +114,12 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
         return
     current = join_file.read(directory.invitation_file)
     certificates = join_file.read(directory.newest_join_file(record)).signing_certificates
-    updated = replace(current, members=_format_members(record), signing_certificates=certificates)
+    updated = replace(current, members=_member_specs(record), signing_certificates=certificates)
     if updated != current:
         _write(directory.invitation_file, updated)
 
 
-def _format_members(record: ClusterRecord) -> tuple[str, ...]:
+def _member_specs(record: ClusterRecord) -> tuple[str, ...]:
     return tuple(node.peer_spec for node in record.possible_members)
 
 

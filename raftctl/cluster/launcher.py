@@ -21,27 +21,18 @@ from raftctl.base.durations import format_duration, format_iso
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import join_files, partitions, ports, resource_split
+from raftctl.cluster import join_files, partitions, ports, resource_split, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
-from raftctl.cluster.start_errors import (
-    RETRY_HINT,
-    HostsFailed,
-    NodesFailed,
-    NotReady,
-    StartFailed,
-    read_log_tail,
-)
+from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, NotReady, StartFailed
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import LockTimeout, lock_cluster
-from raftctl.discovery.process import (
-    ProcessState,
-)
+from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import NAME_PATTERN, Target
 from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.errors import ExitCode, RaftdError
@@ -132,14 +123,10 @@ class Launcher:
         if backup is not None:
             directory.backup_link.symlink_to(backup.path.absolute())
             backup = Backup(directory.backup_link, backup.checksum, backup.accept_loss)
-        with ports.reserve_ports(0 if overrides.hosts else size + worker_count, self.timeout_s) as free_ports:
-            nodes = [
-                *overrides.hosts,
-                *(NodeRecord(f"n{n}", "", port) for n, port in enumerate(free_ports[:size], 1)),
-            ]
-            nodes += [
-                NodeRecord(f"w{n}", "", port, worker=True) for n, port in enumerate(free_ports[size:], 1)
-            ]
+        with ports.reserve_ports(0 if overrides.hosts else size + worker_count, self.timeout_s) as reserved:
+            nodes = list(overrides.hosts)
+            nodes += [NodeRecord(f"n{n}", "", port) for n, port in enumerate(reserved[:size], 1)]
+            nodes += [NodeRecord(f"w{n}", "", port, worker=True) for n, port in enumerate(reserved[size:], 1)]
             names, addresses = zip(
                 *((node.name, node.address) for node in nodes if not node.worker), strict=True
             )
@@ -185,20 +172,20 @@ class Launcher:
         record.require_nodes(names)
         with self._open_backend(record) as backend:
             host_failures = await backend.refresh(names, preflight=True)
-            paused = [name for name in names if self.directory.state(name) is ProcessState.PAUSED]
+            paused = self._filter_by_state(names, ProcessState.PAUSED)
             if resumed := await backend.signal(paused, signal.SIGCONT):
                 self.notify(f"resumed {', '.join(resumed)}")
             if record.complete and not record.uses_ssh:
                 record = await self._reassign_ports(record, names)
-            startup = Startup(
-                self.directory, record, backend, Poller(self.timeout_s, self.progress), self.moved
-            )
+            poller = Poller(self.timeout_s, self.progress)
+            startup = Startup(self.directory, record, backend, poller, self.moved)
             result = await startup.run(names, stage, resumed, host_failures)
             if record.uses_ssh:  # pick up the newly created data directories
-                await backend.refresh(
-                    [name for name in names if self.directory.state(name) is ProcessState.RUNNING]
-                )
+                await backend.refresh(self._filter_by_state(names, ProcessState.RUNNING))
             return result
+
+    def _filter_by_state(self, names: Iterable[str], state: ProcessState) -> list[str]:
+        return [name for name in names if self.directory.state(name) is state]
 
     async def _reassign_ports(self, record: ClusterRecord, names: Iterable[str]) -> ClusterRecord:
         """Move stopped nodes whose ports are in use to free ports, and return the updated record.
@@ -211,16 +198,14 @@ class Launcher:
         async def poll() -> str:
             nonlocal conflicts
             down = [record.node(name) for name in names if self.directory.live_process(name) is None]
-            conflicts = {
-                node: busy_port for node in down if (busy_port := ports.find_port_conflict(node.port))
-            }
+            conflicts = {node: port for node in down if (port := ports.find_port_conflict(node.port))}
             return "waiting for ports" if conflicts else ""
 
         with suppress(WaitTimedOut):  # a killed node's socket may linger briefly
             await Poller(PORT_TIMEOUT_S).until(poll)
         if conflicts:
-            with ports.reserve_ports(len(conflicts), self.timeout_s) as free_ports:
-                for (node, busy_port), port in zip(conflicts.items(), free_ports, strict=True):
+            with ports.reserve_ports(len(conflicts), self.timeout_s) as reserved:
+                for (node, busy_port), port in zip(conflicts.items(), reserved, strict=True):
                     record = record.with_node(replace(node, port=port))
                     self.notify(f"another program uses port {busy_port}; {node.name} now uses port {port}")
                 self.directory.write(record)
@@ -247,11 +232,8 @@ class Launcher:
         """
         await self._update_options(overrides)
         await self.refresh()
-        remaining = [
-            name
-            for name in self.directory.require().names
-            if self.directory.state(name) is not ProcessState.GONE
-        ]
+        names = self.directory.require().names
+        remaining = [name for name in names if self.directory.state(name) is not ProcessState.GONE]
         result = await self.start()
         started = result.started
         while remaining and not result.failures:  # with one node down, stopping another could lose quorum
@@ -330,11 +312,8 @@ class Launcher:
         tasks, nodes, raftctl = [], " ".join(names), Target(self.directory.name).command_prefix
         with suppress(RaftdError):  # there may be no leader
             async with AsyncClient(self.directory.endpoints(record)) as client:
-                tasks = [
-                    task
-                    async for task in client.tasks(states=["running"])
-                    if task.grace_ms and task.attempts[-1].node in names
-                ]
+                running = client.tasks(states=["running"])
+                tasks = [task async for task in running if task.grace_ms and task.attempts[-1].node in names]
         if tasks:
             self.notify(
                 f"waiting up to {format_duration(max(task.grace_ms for task in tasks))} for "
@@ -426,31 +405,29 @@ class Launcher:
         # Without this lock, a concurrent `node add` would mistake this one for an interrupted command and resume it.
         async with self._lock(".add"):
             async with self._lock():
-                original = self.directory.require()
-                host_node = _parse_new_host(original, name, worker)
-                name = _choose_name(
-                    self.directory, original, host_node.name if host_node else name, worker, old
-                )
-                await self._write_node(original, name, worker, old, host_node)
+                before = self.directory.require()
+                ssh_node = _parse_new_host(before, name, worker)
+                name = _pick_name(self.directory, before, ssh_node.name if ssh_node else name, worker, old)
+                await self._write_node(before, name, worker, old, ssh_node)
             try:
                 if failures := (await self.start_nodes([name])).failures:
                     raise NodesFailed(failures)
             except StartFailed as failure:
-                if name not in original.names and not isinstance(failure, NotReady):
-                    await self._undo_add(name, original)
+                if name not in before.names and not isinstance(failure, NotReady):
+                    await self._undo_add(name, before)
                     _set_retry_hint(failure)
                 raise
             store_id = "" if worker else self.directory.store_id(self.directory.require().node(name))
             try:
                 yield await self._update_node(name, store_id=store_id, replaces=old)
             except AddRejected:
-                if name not in original.names:  # otherwise an earlier command's request may still add it
-                    await self._undo_add(name, original)
+                if name not in before.names:  # otherwise an earlier command's request may still add it
+                    await self._undo_add(name, before)
                 raise
             await self._update_node(name, joined=True, replaces="")
 
     async def _write_node(
-        self, record: ClusterRecord, name: str, worker: bool, old: str, host_node: NodeRecord | None
+        self, record: ClusterRecord, name: str, worker: bool, old: str, ssh_node: NodeRecord | None
     ) -> None:
         """Write a new node's join file and record, unless an interrupted command already did."""
         if worker:  # the previous invitation may have been revoked
@@ -459,7 +436,7 @@ class Launcher:
         if name not in record.names:
             with ports.reserve_ports(1, self.timeout_s) as (port,):
                 node = replace(
-                    host_node or NodeRecord(name, "", port, worker=worker), joined=False, replaces=old
+                    ssh_node or NodeRecord(name, "", port, worker=worker), joined=False, replaces=old
                 )
                 if not worker:
                     join_files.write_new_member(self.directory, record, node)
@@ -473,13 +450,13 @@ class Launcher:
             join_files.refresh_invitation(self.directory, record)
         return record.node(name)
 
-    async def _undo_add(self, name: str, original: ClusterRecord) -> None:
+    async def _undo_add(self, name: str, before: ClusterRecord) -> None:
         """Roll back a node that definitely never joined, releasing its number for reuse."""
         await self.remove(name)
         async with self._lock():
             counters = {
-                "numbers_given": original.numbers_given,
-                "worker_numbers_given": original.worker_numbers_given,
+                "numbers_given": before.numbers_given,
+                "worker_numbers_given": before.worker_numbers_given,
             }
             self.directory.write(replace(self.directory.require(), **counters))
 
@@ -487,7 +464,7 @@ class Launcher:
         """Raise StartFailed, with the log tail, if a joining node has exited."""
         if self.directory.state(name) is ProcessState.GONE:
             message = f"{name} ended before it had joined the cluster"
-            raise StartFailed(name, message, read_log_tail(self.directory, name), RETRY_HINT)
+            raise StartFailed(name, message, start_errors.read_log_tail(self.directory, name), RETRY_HINT)
 
     async def remove(self, name: str, *, keep_data: bool = False) -> Path | None:
         """Stop and delete a node that has left the cluster. With `keep_data`, return its directory."""
@@ -579,9 +556,7 @@ def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecor
     return parse_hosts([host] * (not worker), [host] * worker, joined_nodes)[0]
 
 
-def _choose_name(
-    directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str
-) -> str:
+def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str) -> str:
     """Return the node name of an interrupted add, or else validate or generate one. Raises CliError."""
     for node in record.nodes:
         matches = node.name == name if name else node.replaces == old

@@ -80,11 +80,9 @@ class LocalCluster:
                 raise
             # Drop the hint: it suggests CLI commands for a cluster that no longer exists.
             error = CliError(failure.message, exit_code=failure.exit_code)
-            for node_failure in failure.failures:
-                if node_failure.log_lines:
-                    error.add_note(
-                        "\n  ".join((f"last log lines of {node_failure.node}:", *node_failure.log_lines))
-                    )
+            for cause in failure.failures:
+                if cause.log_lines:
+                    error.add_note("\n  ".join((f"last log lines of {cause.node}:", *cause.log_lines)))
             raise error from None
 
     def __repr__(self) -> str:

@@ -140,7 +140,7 @@ async def add_member(
             raise CliError(f"there is already a member {name}", hint, ExitCode.REJECTED)
         store_id = member.store_id
     else:
-        store_id = (await _wait_for_node(client, poller, name, address)).store_id
+        store_id = (await _await_node(client, poller, name, address)).store_id
         poller.progress(f"adding {name}")
         try:
             index = await client.admin.add_member(
@@ -162,17 +162,13 @@ async def add_member(
         if (info := infos.get(name)) is None:
             return f"{name} does not answer"
         if not learner and (reason := explain_non_voter(members, name)):
-            leader, new_member = find_leader(infos.values()), members.member(name)
-            if (
-                new_member
-                and new_member.replaces
-                and leader
-                and info.last_applied >= (target_index := target_index or leader.last_applied)
-            ):
-                return (
-                    await _prepare_replacement(client, poller, new_member.replaces, name, force=force)
-                    or reason
-                )
+            leader, joiner = find_leader(infos.values()), members.member(name)
+            if joiner and joiner.replaces and leader:
+                target_index = target_index or leader.last_applied
+                if info.last_applied >= target_index:
+                    return (
+                        await _poll_replacement(client, poller, joiner.replaces, name, force=force) or reason
+                    )
             return describe_catch_up(leader, name) or reason
         if info.last_applied < (index or 0):
             return f"{name} has applied {info.last_applied} of {index} log entries"
@@ -181,12 +177,10 @@ async def add_member(
     members = await _poll_members(client, poller, poll)
     if members.member(old) is not None:  # it was the sole voter, so no other voter could store its blobs
         return AddResult(store_id, index, await remove_member(client, poller, old, force=force))
-    return AddResult(store_id, index, await _wait_for_removal(client, poller, old) if old else members)
+    return AddResult(store_id, index, await _await_removal(client, poller, old) if old else members)
 
 
-async def _prepare_replacement(
-    client: AsyncClient, poller: Poller, old: str, new: str, *, force: bool
-) -> str:
+async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: str, *, force: bool) -> str:
     """Return the progress of decommissioning `old`. If the leader rejects it, raise, or override with `force`."""
     try:
         if not force:
@@ -199,7 +193,7 @@ async def _prepare_replacement(
     return ""
 
 
-async def _wait_for_node(client: AsyncClient, poller: Poller, name: str, address: str) -> NodeInfo:
+async def _await_node(client: AsyncClient, poller: Poller, name: str, address: str) -> NodeInfo:
     infos: list[NodeInfo] = []
 
     async def poll() -> str:
@@ -292,7 +286,7 @@ async def remove_member(
             await client.admin.remove_member(name, force=force, timeout_s=poller.remaining_s)
     elif not members.leads and not force:
         raise CliError("there is no leader", f"raftctl node remove {name} --force", ExitCode.UNAVAILABLE)
-    return await _wait_for_removal(client, poller, name, force=force)
+    return await _await_removal(client, poller, name, force=force)
 
 
 class ReplicaDeficit(Record):
@@ -323,14 +317,12 @@ async def _poll_decommission(
     client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return a progress message ("" when done) and the current replica deficit."""
-    is_done, blob_count, output_count = await client.admin.check_departure(name, successor)
-    deficit = ReplicaDeficit(blob_count, output_count)
+    is_done, count, output_count = await client.admin.check_departure(name, successor)
+    deficit = ReplicaDeficit(count, output_count)
     if is_done:
         return "", deficit
     poller.restart()  # safe, because the leader aborts if the transfers stall
-    return f"verifying and copying the data of {name}" + f": {blob_count} blobs left" * bool(
-        blob_count
-    ), deficit
+    return f"verifying and copying the data of {name}" + f": {count} blobs left" * bool(count), deficit
 
 
 def check_quorum_without(
@@ -338,7 +330,7 @@ def check_quorum_without(
 ) -> None:
     """Raise CliError if removing this voter would lose quorum, after which no member could be added."""
     voters = [voter.name for voter in members.voters if voter.name != name]
-    down = [other for other in voters if other not in reachable]
+    down = [voter for voter in voters if voter not in reachable]
     up_count = len(voters) - len(down)
     if down and up_count <= len(voters) // 2 and members.member(name) in members.voters:
         raise CliError(
@@ -348,7 +340,7 @@ def check_quorum_without(
         )
 
 
-async def _wait_for_removal(
+async def _await_removal(
     client: AsyncClient, poller: Poller, name: str, *, force: bool = False
 ) -> Membership:
     """Wait until a removed member is safe to stop, and return the new membership."""

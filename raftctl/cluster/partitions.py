@@ -89,11 +89,9 @@ def connected_components(cuts: set[Cut], names: Sequence[str]) -> list[list[str]
     while unvisited:
         group = [unvisited.pop(0)]
         for member in group:  # breadth-first search: `group` grows during iteration
-            neighbours = [
-                name for name in unvisited if (member, name) not in cuts or (name, member) not in cuts
-            ]
-            group += neighbours
-            unvisited = [name for name in unvisited if name not in neighbours]
+            peers = [name for name in unvisited if (member, name) not in cuts or (name, member) not in cuts]
+            group += peers
+            unvisited = [name for name in unvisited if name not in peers]
         groups.append(sorted(group, key=list(names).index))
     return groups
 

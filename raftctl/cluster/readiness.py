@@ -30,9 +30,8 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
         if not await _is_port_open(node):
             return
         with suppress(RaftdError):  # omit the node from the result
-            info = await client.admin.node_info(
-                node.name if node.worker else node.address, timeout_s=PROBE_TIMEOUT_S
-            )
+            target = node.name if node.worker else node.address
+            info = await client.admin.node_info(target, timeout_s=PROBE_TIMEOUT_S)
             infos[info.name] = info
 
     await asyncio.gather(*map(probe, nodes))

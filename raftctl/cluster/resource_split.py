@@ -49,9 +49,8 @@ def assign_labels(
     configured = read_labels(directory.config_file) if record.options.config is not None else {}
     down = {name for name in record.names if directory.live_process(name) is None}
     previous = None if down == set(record.names) else _read_split(directory)
-    split = split_resources(
-        previous or ResourceSplit(_detect_total(configured, directory, record), {}), record, down, starting
-    )
+    base = previous or ResourceSplit(_detect_total(configured, directory, record), {})
+    split = split_resources(base, record, down, starting)
     if split != previous:
         write_json(directory.resource_split_file, split)
     return {
@@ -74,9 +73,7 @@ def split_resources(
         elif record.slot_count(node) and name not in replaced:
             recipients.append(name)
     memory_mib = previous.whole.memory_mib - sum(share.memory_mib for share in shares.values())
-    gpus = tuple(
-        gpu for gpu in previous.whole.gpus if all(gpu not in share.gpus for share in shares.values())
-    )
+    gpus = tuple(gpu for gpu in previous.whole.gpus if all(gpu not in s.gpus for s in shares.values()))
     for position, name in enumerate(recipients):
         shares[name] = Share(memory_mib // len(recipients), gpus[position :: len(recipients)])
     return ResourceSplit(previous.whole, shares)
@@ -100,9 +97,7 @@ def _read_split(directory: ClusterDirectory) -> ResourceSplit | None:
 
 
 def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
-    overhead_mib = sum(
-        capacity.overhead_mib(record.slot_count(node), is_worker=node.worker) for node in record.nodes
-    )
+    overhead_mib = sum(capacity.overhead_mib(record.slot_count(n), is_worker=n.worker) for n in record.nodes)
     labels = capacity.with_resource_labels(configured, overhead_mib)
     try:
         resources.check_labels(labels.items())

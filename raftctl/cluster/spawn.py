@@ -35,7 +35,7 @@ def raftd() -> BaseCommand:
 
 
 def spawn(
-    run_command: BaseCommand, join_file: Path, directory: Path, environment: Mapping[str, str]
+    run_command: BaseCommand, join_file: Path, directory: Path, env: Mapping[str, str]
 ) -> subprocess.Popen[bytes]:
     """Spawn a node without waiting for it.
 
@@ -55,7 +55,7 @@ def spawn(
         return subprocess.Popen(
             command.formulate(),
             cwd=directory,
-            env=environment,
+            env=env,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
@@ -96,13 +96,11 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
 
 def build_environment(mark: str) -> dict[str, str]:
     """Return a node's environment: the current one, without raftd and raftctl settings."""
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)
-    }
-    search_path = _build_python_path(environment.get("PYTHONPATH", ""))
+    env = {name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)}
+    search_path = _build_python_path(env.get("PYTHONPATH", ""))
     if search_path:
-        environment["PYTHONPATH"] = search_path
-    return {**environment, MARKER_VARIABLE: mark}
+        env["PYTHONPATH"] = search_path
+    return {**env, MARKER_VARIABLE: mark}
 
 
 def _build_python_path(inherited: str) -> str:

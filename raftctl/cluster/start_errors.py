@@ -68,12 +68,9 @@ class NotReady(NodesFailed):
     def __init__(
         self, directory: ClusterDirectory, reasons: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
-        super().__init__(
-            [*failures, *(timeout_error(directory, name, reason) for name, reason in reasons.items())]
-        )
-        self.message = f"not ready in time: {format_reasons(reasons)}" + (
-            f"; {_summarize(failures)}" if failures else ""
-        )
+        super().__init__([*failures, *(timeout_error(directory, *item) for item in reasons.items())])
+        self.message = f"not ready in time: {format_reasons(reasons)}"
+        self.message += f"; {_summarize(failures)}" if failures else ""
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.try_ = "run the same command again, with a longer --timeout"
         if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
@@ -122,94 +119,92 @@ def _format_host_errors(failures: Sequence[StartFailed]) -> tuple[str, ...]:
     return tuple(f"{error.message}; try: {error.try_}" for error in failures if isinstance(error, HostFailed))
 
 
-def read_log_tail(directory: ClusterDirectory, node_name: str, count: int = 8) -> tuple[str, ...]:
+def read_log_tail(directory: ClusterDirectory, node: str, count: int = 8) -> tuple[str, ...]:
     """Return the tail of a node's stderr since its last start, falling back to its log file."""
-    lines = _tail(directory.stderr(node_name), count) or _tail(directory.log(node_name), count)
+    lines = _tail(directory.stderr(node), count) or _tail(directory.log(node), count)
     return tuple(lines)
 
 
-def early_exit_error(directory: ClusterDirectory, node_name: str, exit_code: int | None) -> StartFailed:
+def early_exit_error(directory: ClusterDirectory, node: str, exit_code: int | None) -> StartFailed:
     """Diagnose a node that exited during startup. `exit_code` is negative for a signal, or None if unknown."""
     status = ""
     if exit_code is not None:
         status = f" (exit code {exit_code})" if exit_code >= 0 else f" (signal {-exit_code})"
-    log_lines = read_log_tail(directory, node_name)
-    error = last_error.read(directory.error_file(node_name))
-    message = f"{node_name} exited during its start{status}" + (f": {error.message}" if error else "")
+    log_lines = read_log_tail(directory, node)
+    error = last_error.read(directory.error_file(node))
+    message = f"{node} exited during its start{status}" + (f": {error.message}" if error else "")
     if error is None and shutil.disk_usage(directory.path).free < _MIN_FREE_BYTES:
         # On a full disk raftd could not log why it exited, so the log lines are from an earlier run.
         message += f": {directory.path}: {os.strerror(errno.ENOSPC)}"
-        return StartFailed(node_name, message, (), _disk_full_hint(node_name))
-    if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node_name), 1):
+        return StartFailed(node, message, (), _disk_full_hint(node))
+    if error is None and directory.ssh_nodes() and not _tail(directory.stderr(node), 1):
         message += ", without an error: its host may end all processes when their ssh session ends"
         hint = (
             "add your user to KillExcludeUsers in the host's logind.conf, or run raftd as a unit of systemd"
         )
-        return StartFailed(node_name, message, log_lines, hint)
+        return StartFailed(node, message, log_lines, hint)
     if error is None:
-        return StartFailed(node_name, message, log_lines)
+        return StartFailed(node, message, log_lines)
     # Omit raftd's generic hint in favour of ours, which names the node.
     lines = [line for line in log_lines if line != f"try: {error.try_}"]
     if error.remedy is not Remedy.NONE:
-        return StartFailed(node_name, message, lines, *_resolve_remedy(directory, node_name, error.remedy))
+        return StartFailed(node, message, lines, *_resolve_remedy(directory, node, error.remedy))
     is_storage_error = error.try_ and exit_code in (None, _STORAGE_EXIT_CODE)
-    hint = f"{error.try_}: raftctl node start {node_name}" if is_storage_error else ""
-    return StartFailed(node_name, message, lines, hint)
+    hint = f"{error.try_}: raftctl node start {node}" if is_storage_error else ""
+    return StartFailed(node, message, lines, hint)
 
 
-def timeout_error(directory: ClusterDirectory, node_name: str, reason: str) -> StartFailed:
+def timeout_error(directory: ClusterDirectory, node: str, reason: str) -> StartFailed:
     """Return the error for a node that did not become ready in time. `reason` is as in `explain_unready`."""
-    hints = {UNREACHABLE: f"raftctl node restart {node_name}", NOT_STARTED: "raftctl cluster start"}
+    hints = {UNREACHABLE: f"raftctl node restart {node}", NOT_STARTED: "raftctl cluster start"}
     hint = hints.get(reason, "raftctl cluster wait")
-    message = f"{node_name} is not ready in time: it {reason}"
-    return StartFailed(node_name, message, read_log_tail(directory, node_name, 5), hint)
+    message = f"{node} is not ready in time: it {reason}"
+    return StartFailed(node, message, read_log_tail(directory, node, 5), hint)
 
 
-def spawn_error(node_name: str, error: OSError) -> StartFailed:
+def spawn_error(node: str, error: OSError) -> StartFailed:
     """Return the error for a node whose process or files could not be created."""
-    hint = _disk_full_hint(node_name) if is_disk_full(error) else ""
-    return StartFailed(node_name, f"{node_name} cannot be started: {format_os_error(error)}", (), hint)
+    hint = _disk_full_hint(node) if is_disk_full(error) else ""
+    return StartFailed(node, f"{node} cannot be started: {format_os_error(error)}", (), hint)
 
 
-def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node_name: str) -> StartFailed:
+def lost_store_error(directory: ClusterDirectory, record: ClusterRecord, node: str) -> StartFailed:
     """Return the error for a member whose data directory is missing."""
     lost = {name for name in record.names if not directory.has_store(name)}
-    message = (
-        f"{node_name} cannot be started: its data directory {directory.data(node_name)} is missing or empty"
-    )
-    return StartFailed(node_name, message, (), _lost_member_hint(record, node_name, lost), Remedy.REPLACE)
+    message = f"{node} cannot be started: its data directory {directory.data(node)} is missing or empty"
+    return StartFailed(node, message, (), _lost_member_hint(record, node, lost), Remedy.REPLACE)
 
 
-def _lost_member_hint(record: ClusterRecord, node_name: str, lost: Collection[str]) -> str:
+def _lost_member_hint(record: ClusterRecord, node: str, lost: Collection[str]) -> str:
     """Suggest replacing a permanently failed member, or recovery if it and the `lost` members break quorum."""
-    if record.has_quorum_without({node_name, *lost}):
-        return f"raftctl node replace {node_name}"
+    if record.has_quorum_without({node, *lost}):
+        return f"raftctl node replace {node}"
     return lost_majority_hint(record.name)
 
 
-def _disk_full_hint(node_name: str) -> str:
-    return f"free some disk space, then raftctl node start {node_name}"
+def _disk_full_hint(node: str) -> str:
+    return f"free some disk space, then raftctl node start {node}"
 
 
-def _resolve_remedy(directory: ClusterDirectory, node_name: str, remedy: Remedy) -> tuple[str, Remedy]:
+def _resolve_remedy(directory: ClusterDirectory, node: str, remedy: Remedy) -> tuple[str, Remedy]:
     """Return a hint for the remedy that a node reported, and the remedy that actually applies."""
     if remedy is Remedy.RECOVER:
-        return directory.recovery_hint(node_name), remedy
+        return directory.recovery_hint(node), remedy
     if remedy is Remedy.REMOVE:  # `node remove` or `node replace` was interrupted
-        return f"raftctl node remove {node_name}", remedy
+        return f"raftctl node remove {node}", remedy
     absent = directory.unavailable_nodes()
     lost = {name for name, reason in absent.items() if reason == NO_FILES}
     if remedy is Remedy.MOVE and not lost:  # --moved needs a response from every member
         return (
             "raftctl cluster start --moved, if the original files are gone for good; otherwise "
-            f"raftctl node replace {node_name}"
+            f"raftctl node replace {node}"
         ), remedy
     record = directory.require()
-    if record.node(node_name).worker:  # `node replace` works only for members
-        return f"raftctl node remove {node_name}, then raftctl node add --worker", Remedy.REMOVE
+    if record.node(node).worker:  # `node replace` works only for members
+        return f"raftctl node remove {node}, then raftctl node add --worker", Remedy.REMOVE
     if remedy is Remedy.MOVE:
         lost |= absent.keys()  # other stopped nodes may be copies too
-    return _lost_member_hint(record, node_name, lost), Remedy.REPLACE
+    return _lost_member_hint(record, node, lost), Remedy.REPLACE
 
 
 def _tail(path: Path, count: int) -> list[str]:

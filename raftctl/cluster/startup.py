@@ -13,16 +13,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import WaitTimedOut
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
-from raftctl.cluster import join_files, start_errors
+from raftctl.cluster import join_files, readiness, start_errors
 from raftctl.cluster.backend import Backend, LaunchStatus
-from raftctl.cluster.readiness import (
-    NOT_STARTED,
-    UNREACHABLE,
-    explain_unready,
-    find_unreachable,
-    format_reasons,
-    probe_nodes,
-)
 from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -53,9 +45,9 @@ class StartResult:
 class Stage(Enum):
     """The startup stage to wait for on every node that has not failed."""
 
-    LAUNCHED = "it has a process"
-    SERVING = "it answers; too few nodes may run for a leader"
-    READY = "it has applied the leader's log, and can run tasks"
+    LAUNCHED = "its process exists"
+    SERVING = "it responds to RPCs, possibly without a leader"
+    READY = "it has caught up with the leader and can run tasks"
 
 
 class Startup:
@@ -123,15 +115,16 @@ class Startup:
             active = [node for node in nodes if node.name not in self._failures]
             self._result = StartResult()  # discard the previous iteration's leader and partitions
             if waiting or stage is Stage.LAUNCHED:
-                reasons = dict.fromkeys(waiting, NOT_STARTED)
+                reasons = dict.fromkeys(waiting, readiness.NOT_STARTED)
             elif stage is Stage.SERVING or not record.has_quorum_without(self._failures):
-                reasons = dict.fromkeys(await find_unreachable(client, active), UNREACHABLE)
-            else:
-                reasons = await self._find_unready(
-                    client, active, skip_partitioned=time.monotonic() >= grace_end_s
+                reasons = dict.fromkeys(
+                    await readiness.find_unreachable(client, active), readiness.UNREACHABLE
                 )
+            else:
+                grace_expired = time.monotonic() >= grace_end_s
+                reasons = await self._find_unready(client, active, skip_partitioned=grace_expired)
             ready = f"{len(active) - len(reasons)} of {len(active)} nodes ready"
-            return f"{ready}; {format_reasons(reasons)}" if reasons else ""
+            return f"{ready}; {readiness.format_reasons(reasons)}" if reasons else ""
 
         try:
             await self._poller.until(poll)
@@ -146,7 +139,7 @@ class Startup:
         self, client: AsyncClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
     ) -> dict[str, str]:
         """Return the reason for each node that is not ready, optionally skipping partitioned nodes."""
-        infos = await probe_nodes(client, nodes)
+        infos = await readiness.probe_nodes(client, nodes)
         if (leader := find_leader(infos.values())) is not None:
             self._result.leader = leader.name
             # Followers always lag under load, so wait only for the first commit index observed.
@@ -156,13 +149,11 @@ class Startup:
             info = infos.get(node.name)
             # A node whose `node add` was interrupted before the membership change never becomes ready.
             never_added = not node.joined and info is not None and info.membership == "joining"
-            if not never_added and (reason := explain_unready(info, leader, self._target_index)):
+            if not never_added and (reason := readiness.explain_unready(info, leader, self._target_index)):
                 reasons[node.name] = reason
         if reasons and skip_partitioned and leader is not None:
-            cut_nodes = {name for pair in self._directory.read_partitions() for name in pair}
-            self._result.partitioned = {
-                name: reasons.pop(name) for name in list(reasons) if name in cut_nodes
-            }
+            affected = {name for pair in self._directory.read_partitions() for name in pair}
+            self._result.partitioned = {name: reasons.pop(name) for name in list(reasons) if name in affected}
         return reasons
 
     async def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:

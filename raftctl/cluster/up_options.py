@@ -94,14 +94,11 @@ class UpOptions:
                 "--raftd names the program on the hosts of --hosts", "--hosts m1,m2,m3 --raftd PATH"
             )
         kinds = self.allow or ()
-        overrides = {
-            name: getattr(self, name)
-            for name in ("slots", "fault_injection", "metrics", "log_format", "raftd")
-        }
+        fields = ("slots", "fault_injection", "metrics", "log_format", "raftd")
         return replace(
             options,
             allow=_normalize_kinds(kinds if ALLOW_NONE in kinds else (*options.allow, *kinds)),
-            **{name: value for name, value in overrides.items() if value is not None},
+            **{name: value for name in fields if (value := getattr(self, name)) is not None},
         )
 
     def _reject_local_options(self) -> None:

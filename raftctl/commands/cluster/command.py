@@ -142,7 +142,6 @@ async def up(
       raftctl cluster up again --from monday.backup
     """
     check_kinds(allow or ())
-    kinds = tuple(allow) if allow else None
     if (
         cluster_name
         and cluster_name.isdecimal()
@@ -155,7 +154,7 @@ async def up(
     overrides = UpOptions(
         size=nodes,
         slots=slots,
-        allow=kinds,
+        allow=tuple(allow) if allow else None,
         fault_injection=fault_injection,
         config=config,
         workers=workers,
@@ -225,14 +224,12 @@ async def down(
         with open_launcher(options.for_cluster(name)) as launcher:
             if await launcher.down(purge=purge):
                 deleted.append(name)
-    summary = (
-        f"deleted {', '.join(deleted)}"
-        if deleted
-        else f"nothing to delete: there is no cluster {' or '.join(names)}"
-    )
-    if not names:
-        summary = "nothing to delete: there is no local cluster"
-    emit(options, {"deleted": deleted}, deleted, lambda: summary)
+    text = f"nothing to delete: there is no cluster {' or '.join(names)}"
+    if deleted:
+        text = f"deleted {', '.join(deleted)}"
+    elif not names:
+        text = "nothing to delete: there is no local cluster"
+    emit(options, {"deleted": deleted}, deleted, lambda: text)
 
 
 @app.command()
@@ -269,8 +266,7 @@ async def restart(
     client: AsyncClient,
     cluster_name: Name = None,
     rolling: Annotated[
-        bool,
-        typer.Option("--rolling", help="One node at a time, so that the cluster stays available."),
+        bool, typer.Option("--rolling", help="One node at a time, so that the cluster stays available.")
     ] = False,
     drain: Annotated[
         bool, typer.Option("--drain", help="With --rolling: let the tasks of a node end before it stops.")
@@ -293,10 +289,9 @@ async def restart(
     if drain and not rolling:
         raise UsageError("--drain needs --rolling", "raftctl cluster restart --rolling --drain")
     check_kinds(allow or ())
-    kinds = tuple(allow) if allow else None
     overrides = UpOptions(
         slots=slots,
-        allow=kinds,
+        allow=tuple(allow) if allow else None,
         fault_injection=fault_injection,
         metrics=metrics,
         log_format=log_format,
@@ -333,15 +328,13 @@ async def use(
         raise CliError(f"there is no local cluster {target!r}", f"one of: {names}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", target)
     variable = find_override_variable()
-    effective = os.environ.get(variable, target)
-    if effective == target:
-        summary = f"commands now use {target}"
+    active = os.environ.get(variable, target)
+    if active == target:
+        text = f"commands now use {target}"
     else:
-        summary = (
-            f"{target} is chosen, but commands in this shell still use {effective}, because {variable} is set"
-        )
-    emit(options, {"cluster": target}, [target], lambda: summary)
-    if effective != target:
+        text = f"{target} is chosen, but commands in this shell still use {active}, because {variable} is set"
+    emit(options, {"cluster": target}, [target], lambda: text)
+    if active != target:
         notify(options, f"try: unset {variable}")
 
 
@@ -358,11 +351,11 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
     workers = {node.name for node in record.workers} - {error.node for error in result.failures}
     size += f" and {pluralize(len(workers), 'worker')}" if workers else ""
     if result.created:
-        summary = f"{size} up in {elapsed_s:.1f} s"
+        text = f"{size} up in {elapsed_s:.1f} s"
     elif result.started:
-        summary = f"started {', '.join(result.started)} in {elapsed_s:.1f} s"
+        text = f"started {', '.join(result.started)} in {elapsed_s:.1f} s"
     else:
-        summary = "started nothing" if result.failures else f"already running, {size}"
+        text = "started nothing" if result.failures else f"already running, {size}"
     for warning in _iter_warnings(record, result):
         suggest(options, f"warning: {warning}")
     payload = {
@@ -379,7 +372,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
         "elapsed_ms": round(elapsed_s * 1000),
         "nodes": listing.node_rows(directory, record),
     }
-    lines = [f"{directory.name}: {summary}" + (f", {result.leader} leads" if result.leader else "")]
+    lines = [f"{directory.name}: {text}" + (f", {result.leader} leads" if result.leader else "")]
     if record.options.metrics:
         lines += [f"metrics of {node.name}: http://{metrics_address(node)}/metrics" for node in record.nodes]
     emit(options, payload, record.names, lambda: "\n".join(lines))
@@ -397,8 +390,7 @@ def _iter_warnings(record: ClusterRecord, result: StartResult) -> Iterator[str]:
             if node.replaces in record.names:
                 command = f"raftctl node replace {node.replaces} {node.name}"
             yield (
-                f"{node.name} has not joined yet; to continue: {command}; "
-                f"to undo: raftctl node remove {node.name}"
+                f"{node.name} has not joined yet; to continue: {command}; to undo: raftctl node remove {node.name}"
             )
     for name, reason in result.partitioned.items():
         yield f"{name} {reason}: fault injection has cut it off; to undo: raftctl heal"

@@ -152,7 +152,7 @@ async def invite(
     with attach_filename(file):
         join_file.write(file, content, replace=force)
     owner = "workers" if role == join_file.WORKER else f"{name} ({role})"
-    validity = (
+    term = (
         f"for {format_duration(duration_ms)}"
         if duration_ms
         else qualify(f"until raftctl cluster uninvite {name}")
@@ -161,7 +161,7 @@ async def invite(
         options,
         {"name": name, "role": role, "expires_in_ms": duration_ms or None, "file": str(file)},
         [str(file)],
-        lambda: f"{file}  for {owner}, valid {validity}",
+        lambda: f"{file}  for {owner}, valid {term}",
     )
     if not options.for_scripts:
         notify(options, f"try: {content.command(str(file))}")
@@ -213,9 +213,7 @@ async def uninvite(
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have revoked its own invitation
-        cancelled = [
-            task.task_id async for task in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])
-        ]
+        cancelled = [t.task_id async for t in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])]
         if cancelled:
             notify(options, f"note: the schedules of {name} are cancelled: {' '.join(cancelled)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)

@@ -100,7 +100,7 @@ async def update_file(
     Examples:
       raftctl cluster update-file anna.join farm.join
     """
-    credentials, membership = join_file.read(find_join_file(options)), await client.admin.members()
+    credentials, members = join_file.read(find_join_file(options)), await client.admin.members()
     contents = {path: join_file.read(path) for path in files}
     for path, content in contents.items():
         if content.role == join_file.MEMBER or content.cluster_id != credentials.cluster_id:
@@ -108,9 +108,7 @@ async def update_file(
                 f"{path} is not an invitation to this cluster", "leave it out; a member updates its own file"
             )
     for path, content in contents.items():
-        updated = replace(
-            content, members=format_members(membership), signing_certificates=membership.certificates
-        )
+        updated = replace(content, members=format_members(members), signing_certificates=members.certificates)
         with attach_filename(path):
             join_file.write(path, updated, replace=True)
     names = [str(path) for path in contents]

@@ -17,15 +17,10 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 MAX_LOG_TAILS = 2
 
 Name = Annotated[
-    str | None,
-    typer.Argument(metavar="NAME", help="The cluster. [default: -c, or RAFTCTL_CLUSTER]"),
+    str | None, typer.Argument(metavar="NAME", help="The cluster. [default: -c, or RAFTCTL_CLUSTER]")
 ]
 Moved = Annotated[
-    bool,
-    typer.Option(
-        "--moved",
-        help="Accept copied data directories; the originals must never run again.",
-    ),
+    bool, typer.Option("--moved", help="Accept copied data directories; the originals must never run again.")
 ]
 
 

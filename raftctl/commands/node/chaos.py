@@ -75,10 +75,8 @@ async def cut(
       raftctl chaos cut leader n3
     """
     directory = local_directory(options)
-    source, target = [
-        await resolve_local_node(options, client, directory.require(), selector)
-        for selector in (sender, receiver)
-    ]
+    source = await resolve_local_node(options, client, directory.require(), sender)
+    target = await resolve_local_node(options, client, directory.require(), receiver)
     if source == target:
         raise UsageError(f"{source} cannot be cut off from itself", "raftctl chaos cut n1 n2")
     await _add_cuts(options, client, directory, [(source, target)])
@@ -89,8 +87,7 @@ async def heal(
     options: GlobalOptions,
     client: AsyncClient,
     nodes: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="NODE", help="Restore only the connections of these nodes."),
+        list[str] | None, typer.Argument(metavar="NODE", help="Restore only the connections of these nodes.")
     ] = None,
 ) -> None:
     """Restore all connections that were cut, or those of some nodes.
@@ -106,9 +103,8 @@ async def heal(
         previous = _read_active_cuts(directory)
     except CorruptState:
         previous = []  # a bare `heal` repairs the corrupt file
-    check_leader_alias(
-        nodes or [], partitions.find_isolated(previous, record.names), "cut off", "heal", names
-    )
+    isolated = partitions.find_isolated(previous, record.names)
+    check_leader_alias(nodes or [], isolated, "cut off", "heal", names)
     partitions.update_cuts(directory, remove=partitions.isolate(names, record.names), clear=not names)
     await _report_cuts(options, client, directory, previous)
 
@@ -172,10 +168,7 @@ async def _report_cuts(
     ]
     payload = {"cluster": record.name, "cuts": rows, "groups": groups, "nodes": nodes, "silent": unreachable}
     text = "healed; " if set(previous).difference(cuts) else ""
-    text += (
-        f"{'partitioned' if groups else 'cut'}: {partitions.format_cuts(cuts, record.names)}"
-        if cuts
-        else "no cuts"
-    )
+    kind = "partitioned" if groups else "cut"
+    text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no cuts"
     text += f"  (silent: {', '.join(unreachable)})" if unreachable else ""
     output.emit(options, payload, [f"{sender}->{receiver}" for sender, receiver in cuts], lambda: text)

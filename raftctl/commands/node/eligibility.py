@@ -35,10 +35,8 @@ async def cordon(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
       raftctl node cordon n2
       raftctl node cordon n2 n3
     """
-    running = {
-        name: await client.admin.set_eligibility(name, "cordoned")
-        for name in await resolve_nodes(client, nodes)
-    }
+    names = await resolve_nodes(client, nodes)
+    running = {name: await client.admin.set_eligibility(name, "cordoned") for name in names}
     _report_eligibility(options, "cordoned", running)
 
 

@@ -21,6 +21,7 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
@@ -100,8 +101,8 @@ async def add(
         raise UsageError("--learner and --replace cannot be combined", "only one of them")
     if force and replaced is None:
         raise UsageError("--force needs --replace", "leave out --force")
-    subcommand = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
-    _check_new_node(options, name, at, subcommand)
+    command = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
+    _check_new_node(options, name, at, command)
     if worker:
         await _add_worker(options, client, name or "")
     else:
@@ -188,8 +189,8 @@ async def remove(
     is_worker = local.worker if local else await membership.is_worker(client, name)
     if not local and not is_worker:
         await membership.check_member(client, members, name)
-    subcommand = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
-    with _begin_change(options, subcommand) as (launcher, poller):
+    command = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
+    with _begin_change(options, command) as (launcher, poller):
         if not is_worker:
             start_hint = locate(options.target).wake
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
@@ -202,22 +203,17 @@ async def remove(
                     await launcher.stop([name])
                     is_dead = True
             elif not force and (info := await membership.probe_node(client, name)):
-                hint = f"stop raftd there, then raftctl {subcommand}; or lock it out with --force"
+                hint = f"stop raftd there, then raftctl {command}; or lock it out with --force"
                 raise CliError(f"the worker {name} is running at {info.address}", hint, ExitCode.REJECTED)
             if force:
                 await _lock_out(options, client, poller, name)
             if is_dead or not force:
                 await membership.remove_worker(client, poller, name, is_dead=is_dead)
-        deficit = (
-            membership.ReplicaDeficit()
-            if is_worker or force
-            else await membership.decommission(client, poller, name)
-        )
-        kept_dir = (
-            await launcher.remove(name, keep_data=keep_data or deficit.blob_count > 0)
-            if launcher and local
-            else None
-        )
+        deficit, kept_dir = membership.ReplicaDeficit(), None
+        if not is_worker and not force:
+            deficit = await membership.decommission(client, poller, name)
+        if launcher and local:
+            kept_dir = await launcher.remove(name, keep_data=keep_data or deficit.blob_count > 0)
     payload = {
         "cluster": client.cluster,
         "removed": [name],
@@ -252,18 +248,18 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
 # --- new nodes -------------------------------------------------------------------------------------------------------
 
 
-def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, subcommand: str) -> None:
-    """Raise UsageError if a new node's name or address is missing or invalid. `subcommand` is used in hints."""
+def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, command: str) -> None:
+    """Raise UsageError if a new node's name or address is missing or invalid. `command` appears in hints."""
     if name == "":  # typically an unset shell variable
-        raise UsageError("the name of the new node is empty", format_command([*subcommand.split(), "NAME"]))
+        raise UsageError("the name of the new node is empty", format_command([*command.split(), "NAME"]))
     if options.target.is_local and at is not None:
         raise UsageError("--at is only for clusters that raftctl has not started", "leave out --at")
     if name is None and (
         not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
-        suffix = "; NAME may be the old name" * subcommand.startswith("node replace")
+        suffix = "; NAME may be the old name" * command.startswith("node replace")
         raise UsageError(
-            "a node on another machine needs a name", format_command([*subcommand.split(), "NAME"]) + suffix
+            "a node on another machine needs a name", format_command([*command.split(), "NAME"]) + suffix
         )
     if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
         raise UsageError(f"--at {at} is not an address", "--at HOST:PORT")
@@ -289,44 +285,35 @@ async def _add_member(
     if local_nodes and name not in local_nodes:
         membership.check_name_is_free(members, name)
     keeps_name = replaced == name
-    old = (
-        ""
-        if replaced is None or keeps_name
-        else await _resolve_replaced(client, members, local_nodes, replaced, name)
-    )
+    old = ""
+    if replaced is not None and not keeps_name:
+        old = await _resolve_replaced(client, members, local_nodes, replaced, name)
     if keeps_name and not local_nodes:
         at = at or _find_old_address(members, name)
         if not at:
             await membership.check_member(client, members, name)
-    subcommand = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
-    subcommand += (
-        " --learner" * learner
-        + " --force" * force
-        + " --keep-data" * keep_data
-        + (f" --at {at}" if at else "")
-    )
+    command = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
+    command += " --learner" * learner + " --force" * force + " --keep-data" * keep_data
+    command += f" --at {at}" if at else ""
     address = at or f"{name}:{DEFAULT_PORT}"
     if keeps_name:
         members = await _release_name(
-            options, client, subcommand, name, address, force=force, keep_data=keep_data
+            options, client, command, name, address, force=force, keep_data=keep_data
         )
     if not local_nodes and not members.member(name):
         file = _write_join_file(options, name, address, members)
         if not await membership.probe_node(client, address):
             _print_start_steps(options, name, file, reuses_name=keeps_name)
-    async with _begin_add(options, subcommand, name, old=old) as (launcher, poller, node):
+    async with _begin_add(options, command, name, old=old) as (launcher, poller, node):
         name, address = (node.name, node.address) if node else (name, address)
         result = await membership.add_member(
             client, poller, name, address, learner=learner, old=old, force=force, managed=node is not None
         )
-        deficit = membership.ReplicaDeficit()
+        deficit, kept_dir = membership.ReplicaDeficit(), None
         if old and not force:
             deficit = await membership.decommission(client, poller, old, name)
-        kept_dir = (
-            await launcher.remove(old, keep_data=keep_data or deficit.blob_count > 0)
-            if launcher and old in local_nodes
-            else None
-        )
+        if launcher and old in local_nodes:
+            kept_dir = await launcher.remove(old, keep_data=keep_data or deficit.blob_count > 0)
     role, elapsed_s = "learner" if learner else "voter", time.monotonic() - started_s
     payload = {
         "cluster": client.cluster,
@@ -354,7 +341,7 @@ async def _add_member(
 
 def _print_start_steps(options: GlobalOptions, name: str, file: Path, *, reuses_name: bool) -> None:
     suffix = ", with an empty data directory" * reuses_name
-    output.notify(
+    notify(
         options,
         f"copy {file} to the machine of {name}, and type there{suffix}:\n  raftd run --join-file {file}",
     )
@@ -371,7 +358,7 @@ def _find_old_address(members: Membership, name: str) -> str | None:
 async def _release_name(
     options: GlobalOptions,
     client: AsyncClient,
-    subcommand: str,
+    command: str,
     name: str,
     address: str,
     *,
@@ -400,20 +387,17 @@ async def _release_name(
         raise CliError(f"{name} is up, and has its data", hint, ExitCode.REJECTED)
     if not local_nodes:  # fail early if this command's join file cannot add members
         _write_join_file(options, name, address, members, reuses_name=True)
-    with _begin_change(options, subcommand, MANUAL_TIMEOUT_S) as (launcher, poller):
+    with _begin_change(options, command, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
             reachable, _ = await client.admin.ask_all_nodes(timeout_s=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, reachable, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
-        if (
-            launcher
-            and not force
-            and (deficit := (await membership.decommission(client, poller, name)).blob_count)
-        ):
+        deficit = await membership.decommission(client, poller, name) if launcher and not force else None
+        if deficit and (count := deficit.blob_count):
             raise CliError(
-                f"{name} is removed, but its files are kept: {deficit} of its blobs have too few copies elsewhere",
-                f"raftctl doctor, then repeat the command; to delete the files: raftctl {subcommand} --force",
+                f"{name} is removed, but its files are kept: {count} of its blobs have too few copies elsewhere",
+                f"raftctl doctor, then repeat the command; to delete the files: raftctl {command} --force",
                 ExitCode.REJECTED,
             )
         if launcher:
@@ -448,8 +432,8 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
             f"copy workers.join to the machine of {name} (to make it: {invite}), and type there:\n"
             f"  raftd run --join-file workers.join --name {shlex.quote(name)}",
         )
-    subcommand = f"node add {name} --worker" if name else "node add --worker"
-    async with _begin_add(options, subcommand, name, worker=True) as (_, poller, node):
+    command = f"node add {name} --worker" if name else "node add --worker"
+    async with _begin_add(options, command, name, worker=True) as (_, poller, node):
         info = await membership.wait_for_worker(client, poller, node.name if node else name)
     elapsed_s = time.monotonic() - started_s
     payload = {
@@ -465,11 +449,11 @@ async def _add_worker(options: GlobalOptions, client: AsyncClient, name: str) ->
 
 @asynccontextmanager
 async def _begin_add(
-    options: GlobalOptions, subcommand: str, name: str, *, worker: bool = False, old: str = ""
+    options: GlobalOptions, command: str, name: str, *, worker: bool = False, old: str = ""
 ) -> AsyncIterator[tuple[Launcher | None, Poller, NodeRecord | None]]:
     """Like `_begin_change`, but for a local cluster also start the new node and yield its record."""
     timeout_s = TIMEOUT_S if options.target.is_local else MANUAL_TIMEOUT_S
-    with _begin_change(options, subcommand, timeout_s) as (launcher, poller):
+    with _begin_change(options, command, timeout_s) as (launcher, poller):
         if launcher is None:
             yield None, poller, None
             return
@@ -511,7 +495,7 @@ def _write_join_file(
             name,
         ):
             raise CliError(f"{path} exists already, and is not for this node", f"mv {path} another-name")
-        output.notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
+        notify(options, f"note: {path} is replaced; the old file cannot start {name} again")
     with attach_filename(path):
         join_file.write(path, content, replace=existing is not None)
     return path
@@ -522,16 +506,16 @@ def _write_join_file(
 
 @contextmanager
 def _begin_change(
-    options: GlobalOptions, subcommand: str, timeout_s: float = TIMEOUT_S
+    options: GlobalOptions, command: str, timeout_s: float = TIMEOUT_S
 ) -> Iterator[tuple[Launcher | None, Poller]]:
     """Yield the launcher (None for a remote cluster) and a poller. On timeout or Ctrl-C, suggest how to resume.
 
     Args:
-        subcommand: the command that resumes the change, with ``leader`` resolved to a name. Leadership may move, so
+        command: the command that resumes the change, with ``leader`` resolved to a name. Leadership may move, so
             repeating ``node remove leader`` would remove a second node.
         timeout_s: the default for ``--timeout``.
     """
-    resume_hint = f"raftctl {subcommand}"
+    resume_hint = f"raftctl {command}"
     make_poller = partial(Poller, options.timeout_s(timeout_s), is_default=options.explicit_timeout_s is None)
     try:
         if options.target.is_local:
@@ -574,7 +558,7 @@ def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
 def _warn_even_voters(options: GlobalOptions, members: Membership) -> None:
     if (size := len(members.voters)) % 2 == 0:
         tolerance = f"{size} voters survive the loss of {(size - 1) // 2}"
-        output.notify(options, f"note: {tolerance}, like a cluster of {size - 1}; use an odd number")
+        notify(options, f"note: {tolerance}, like a cluster of {size - 1}; use an odd number")
 
 
 def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -> None:
@@ -584,9 +568,7 @@ def _warn_missing_output(options: GlobalOptions, name: str, count: int | None) -
             if count
             else "has not handed over the output of tasks"
         )
-        output.notify(
-            options, f"note: {name} {problem}; only the copies that other nodes have can still be read"
-        )
+        notify(options, f"note: {name} {problem}; only the copies that other nodes have can still be read")
 
 
 def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, blob_count: int) -> None:
@@ -597,6 +579,6 @@ def _warn_kept_files(options: GlobalOptions, name: str, kept_dir: Path | None, b
             f"raftctl doctor finds no such blobs",
         )
     if kept_dir is not None:
-        output.notify(
+        notify(
             options, f"note: the files of {name} are still in {kept_dir}; never start a node on them again"
         )

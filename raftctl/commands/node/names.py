@@ -20,10 +20,8 @@ async def resolve_local_nodes(
     options: GlobalOptions, client: AsyncClient, record: ClusterRecord, selectors: Sequence[str]
 ) -> list[str]:
     """Resolve selectors to a local cluster's node names. Raises CliError (exit code 3) for an unknown node."""
-    return [
-        record.node(name).name
-        for name in await resolve_nodes(client, selectors, options.timeout_s(PROBE_TIMEOUT_S))
-    ]
+    names = await resolve_nodes(client, selectors, options.timeout_s(PROBE_TIMEOUT_S))
+    return [record.node(name).name for name in names]
 
 
 async def resolve_local_node(

@@ -26,9 +26,7 @@ async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes, moved
       raftctl node start n2 n3
     """
     with open_launcher(options, START_TIMEOUT_S, moved=moved) as launcher:
-        check_leader_alias(
-            nodes, _filter_by_state(launcher, "down", "paused"), "down or paused", "node start"
-        )
+        check_leader_alias(nodes, _select_nodes(launcher, "down", "paused"), "down or paused", "node start")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")
 
@@ -97,12 +95,12 @@ async def resume(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
       raftctl node resume n2 n3
     """
     with open_launcher(options) as launcher:
-        check_leader_alias(nodes, _filter_by_state(launcher, "paused"), "paused", "node resume")
+        check_leader_alias(nodes, _select_nodes(launcher, "paused"), "paused", "node resume")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not paused")
 
 
-def _filter_by_state(launcher: Launcher, *states: str) -> list[str]:
+def _select_nodes(launcher: Launcher, *states: str) -> list[str]:
     """Return the nodes whose process is in one of `states`."""
     directory = launcher.directory
     return [name for name in directory.require().names if directory.status(name).label in states]

@@ -12,15 +12,8 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL
-from raftctl.commands.pool.engines import (
-    ENGINES,
-    JOB_PREFIX,
-    SLURM,
-    Engine,
-    EngineClient,
-    WorkerSpec,
-    parse_slurm_time_ms,
-)
+from raftctl.commands.pool import engines
+from raftctl.commands.pool.engines import Engine, EngineClient, WorkerSpec, parse_slurm_time_ms
 from raftctl.commands.pool.environment import find_withheld_variables
 from raftctl.commands.pool.loop import PoolLoop
 from raftctl.commands.submit.option_values import parse_pair
@@ -81,7 +74,7 @@ async def pool(
       raftctl pool kubernetes gpu --max 8 --gpus 1 --image example.org/raft
     """
     engine = _build_engine(system, submit, list_, cancel)
-    is_slurm = ENGINES[system] is SLURM
+    is_slurm = engines.ENGINES[system] is engines.SLURM
     if not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"{name!r} is not a valid name", "up to 40 lower-case letters, digits and dashes")
     if is_slurm == bool(image):
@@ -89,7 +82,7 @@ async def pool(
     if inherit_env and not is_slurm:
         raise UsageError("pods get no variables of the pool", "raftctl run --inherit-env NAME, for each task")
     limits_ms = (
-        time_limit and _parse_positive_ms("--time-limit", time_limit),
+        time_limit and _parse_ms("--time-limit", time_limit),
         is_slurm and parse_slurm_time_ms(engine_options or ()),
     )
     spec = WorkerSpec(
@@ -99,22 +92,21 @@ async def pool(
         memory_mib=parse_memory_mib(mem) if mem else 0,
         gpus=gpus,
         labels={**_parse_labels(label or []), **({MEMORY_LABEL: mem} if mem else {}), POOL_LABEL: name},
-        idle_timeout_ms=_parse_positive_ms("--idle-timeout", idle_timeout),
+        idle_timeout_ms=_parse_ms("--idle-timeout", idle_timeout),
         time_limit_ms=min([ms for ms in limits_ms if ms], default=0),
         image=image,
         withheld=find_withheld_variables(inherit_env or (), engine_options or ()) if is_slurm else (),
     )
-    engine_client = EngineClient(engine, JOB_PREFIX + name if is_slurm else name, engine_options or ())
-    loop = PoolLoop(
-        options, client, engine_client, spec, max_size, _parse_positive_ms("--interval", interval) / 1000
-    )
+    job_name = engines.JOB_PREFIX + name if is_slurm else name
+    engine_client = EngineClient(engine, job_name, engine_options or ())
+    loop = PoolLoop(options, client, engine_client, spec, max_size, _parse_ms("--interval", interval) / 1000)
     await (loop.dry_run() if dry_run else loop.run())
 
 
 def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
-    if system not in ENGINES:
+    if system not in engines.ENGINES:
         raise UsageError(f"{system!r} is not slurm or kubernetes", "raftctl pool slurm NAME --max 10")
-    engine = ENGINES[system]
+    engine = engines.ENGINES[system]
     if submit:
         engine = replace(engine, submit=submit if "{options}" in submit else submit + " {options}", check="")
     if cancel:
@@ -122,7 +114,7 @@ def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
     return replace(engine, list=list_ or engine.list)
 
 
-def _parse_positive_ms(option: str, text: str) -> int:
+def _parse_ms(option: str, text: str) -> int:
     if not (ms := parse_duration_ms(text)):
         raise UsageError(f"{option} must be longer than 0", f"{option} 5m")
     return ms

@@ -15,9 +15,9 @@ from raftctl.errors import UsageError
 _WORKER_ALLOWLIST = re.compile(r"""(?x)
       PATH | HOME | USER | LOGNAME | SHELL | TMPDIR | XDG_\w+_HOME | LANG | LANGUAGE | LC_\w+ | TZ
     | LD_LIBRARY_PATH | PYTHONPATH | PYTHONHOME     # raftd may not start without them
-    # The command `module`, but not its list of loaded modules: it would not load them again.
+    # The `module` command, but not its list of loaded modules, which would prevent reloading them.
     | MODULE\w+ | LMOD_\w+ | BASH_ENV | BASH_FUNC_(module|_module_raw|ml)\W+
-    # The settings of the engines, and what they set for a job. The pool has these, too, if it runs in a job.
+    # Engine settings and per-job variables, which the pool also has if it runs inside a job.
     | (SLURM|SLURMD|PBS|LSB|LSF|SGE)_\w+ | JOB_ID | NSLOTS | HOSTNAME | GPU_DEVICE_ORDINAL | ZE_AFFINITY_MASK
     """)
 

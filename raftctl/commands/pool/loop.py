@@ -43,8 +43,8 @@ class PoolLoop:
         max_size: int,
         interval_s: float,
     ) -> None:
-        self._options, self._client, self._engine_client, self._spec = options, client, engine_client, spec
-        self._engine = engine_client.engine
+        self._options, self._client, self._spec = options, client, spec
+        self._engine_client, self._engine = engine_client, engine_client.engine
         self._interval_s = interval_s
         lifetime_ms = min(spec.idle_timeout_ms, spec.time_limit_ms or spec.idle_timeout_ms)
         self._poll_interval_s = max(lifetime_ms, 1000) / 2000
@@ -125,11 +125,7 @@ class PoolLoop:
             )
         demand = await self._client.demand(
             slots=spec.slots,
-            labels={
-                GPUS_LABEL: ",".join(map(str, range(spec.gpus))),
-                **self._pool.labels,
-                **spec.labels,
-            },
+            labels={GPUS_LABEL: ",".join(map(str, range(spec.gpus))), **self._pool.labels, **spec.labels},
             kinds=self._pool.kinds,
             time_limit_ms=spec.time_limit_ms,
         )
@@ -158,15 +154,15 @@ class PoolLoop:
                 f"although tasks like {min(last.task_ids, default='')} waited all the time",
                 "correct --gpus, --mem or --time-limit: the workers get less than the pool counts on, or are cordoned",
             )
-        hint = f"read their output, from {os.getcwd()}: {self._engine_client.format_command(self._engine.output, failed[-1])}"
+        command = self._engine_client.format_command(self._engine.output, failed[-1])
+        hint = f"read their output, from {os.getcwd()}: {command}"
         try:
             detail = f"The last one wrote: {await self._engine_client.run(self._engine.output, failed[-1])}"
         except CliError as error:
             detail = f"Their output is not in the usual place: {error.message}"
             hint = self._engine_client.format_command(self._engine.output_hint, failed[-1])
         return CliError(
-            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {detail}",
-            hint,
+            f"the allocations {', '.join(failed)} have ended, and their workers never joined. {detail}", hint
         )
 
     def _log(self, text: str) -> None:
