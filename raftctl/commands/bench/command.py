@@ -149,8 +149,8 @@ async def _measure_failover(
 ) -> BenchResult:
     """Kill the leader repeatedly for `duration_s` seconds, and measure each outage."""
     result = BenchResult()
-    end_s = time.monotonic() + duration_s
-    while not result.times_ms or time.monotonic() < end_s:
+    deadline_s = time.monotonic() + duration_s
+    while not result.times_ms or time.monotonic() < deadline_s:
         show(f"{FAILOVER}: killing the leader (kill {len(result.times_ms) + 1})")
         result.times_ms.append(await measurements.kill_leader(bench, launcher))
     await bench.clean_up()
@@ -184,9 +184,9 @@ def _conditions_to_json(baseline: Baseline, findings: Sequence[Finding]) -> dict
 
 def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Group:
     """Render the results table, followed by the findings."""
-    table = style.make_table(
-        "Benchmark", "NAME", "MEASURED", ">P50", ">P99", ">A SECOND", note=_describe_cluster(report)
-    )
+    columns = ("NAME", "MEASURED", ">P50", ">P99", ">A SECOND")
+    note = f"nodes {report['nodes']}, slots {report['slots']}, leader {report['leader']}"
+    table = style.make_table("Benchmark", *columns, note=note)
     for finding in report["measurements"]:
         table.add_row(
             Text(finding["name"], style="bold"),
@@ -204,10 +204,6 @@ def _render_report(report: Mapping[str, Any], findings: Sequence[Finding]) -> Gr
         if finding.try_:
             parts.append(Text(f"  {finding.try_}", style="dim"))
     return Group(*parts)
-
-
-def _describe_cluster(report: Mapping[str, Any]) -> str:
-    return f"nodes {report['nodes']}, slots {report['slots']}, leader {report['leader']}"
 
 
 def _format_ms(value: float | None) -> str:

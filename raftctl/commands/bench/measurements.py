@@ -92,8 +92,7 @@ class Workbench:
         jobs, self._jobs = self._jobs, []
         for start in range(0, len(tasks), CLEANUP_BATCH_SIZE):
             cancelled = await self.client.cancel(*tasks[start : start + CLEANUP_BATCH_SIZE])
-            running = [reply.id for reply in cancelled if reply.id and not reply.state.terminal]
-            if running:
+            if running := [reply.id for reply in cancelled if reply.id and not reply.state.terminal]:
                 await self.client.wait(running)
             await self.client.purge(*(reply.id for reply in cancelled if reply.id))
         for job_id in jobs:
@@ -270,28 +269,18 @@ async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
 def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
     """Report slow disks, CPU contention and the commit bottleneck."""
     findings = []
-    slow_disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
-    if slow_disks:
-        findings.append(
-            Finding(
-                "slow_disk",
-                f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(slow_disks)})",
-                "put the data directories on a faster disk",
-            )
-        )
+    disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
+    if disks:
+        message = f"slow disk: a write with fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(disks)})"
+        findings.append(Finding("slow_disk", message, "put the data directories on a faster disk"))
     symptoms = []
     if baseline.load is not None and baseline.load > BUSY_LOAD:
         symptoms.append(f"{baseline.load:.1f} programs compete for each core")
     if baseline.late_ms > LATE_MS:
         symptoms.append(f"a node reacted {baseline.late_ms:.0f} ms late")
     if symptoms:
-        findings.append(
-            Finding(
-                "busy_machine",
-                f"busy machine: before the measurements, {' and '.join(symptoms)}",
-                "measure again when other programs have ended",
-            )
-        )
+        message = f"busy machine: before the measurements, {' and '.join(symptoms)}"
+        findings.append(Finding("busy_machine", message, "measure again when other programs have ended"))
     if not findings:
         findings.append(Finding("good", "good: neither the disks nor other programs slow the cluster down"))
     if commit is not None and commit.p50_ms is not None:

@@ -173,12 +173,9 @@ def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:
     except (BundleError, UsageError) as error:
         if scene.suffix == ".xml":
             raise UsageError(str(error), suggest_mitsuba(scene, parameters)) from None
-        raise UsageError(
-            str(error)
-            if isinstance(error, UsageError)
-            else f"{scene} is not a Mitsuba scene, which is an XML file",
-            f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1",
-        ) from None
+        message = f"{scene} is not a Mitsuba scene, which is an XML file"
+        hint = f"run its renderer as a program, for example: raftctl run blender -b {shlex.quote(str(scene))} -f 1"
+        raise UsageError(str(error) if isinstance(error, UsageError) else message, hint) from None
 
 
 async def _submit(

@@ -45,11 +45,8 @@ def _describe_overrides(sensor: Element) -> Iterator[str]:
     for tag in ("film", "sampler"):
         for setting in sensor.findall(f"{tag}/*"):
             name, value = setting.get("name", setting.tag), setting.get("value", "")
-            if (
-                setting.tag != "rfilter"
-                and name not in _HANDLED_SETTINGS
-                and (name, value) != ("pixel_format", "rgb")
-            ):
+            is_handled = setting.tag == "rfilter" or name in _HANDLED_SETTINGS
+            if not is_handled and (name, value) != ("pixel_format", "rgb"):
                 yield f"the {tag}'s {name}{value and '='}{value} is ignored"
 
 

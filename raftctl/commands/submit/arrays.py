@@ -7,8 +7,8 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from raftctl.base.text import pluralize
-from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.client.blobs.files import glob_paths
 from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import find_placeholders, validate_braces
@@ -34,13 +34,9 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         raise UsageError(
             "only one of --each-line, --each-row and --stdin can read standard input", "--each-line FILE"
         )
-    templates = (
-        *args,
-        *(task_options.inputs or ()),
-        *(task_options.outputs or ()),
-        task_options.stdout,
-        task_options.stderr,
-    )
+    files = (*(task_options.inputs or ()), *(task_options.outputs or ()))
+    templates = (*args, *files, task_options.stdout, task_options.stderr)
+    all_templates = (*templates, task_options.into)
     values: dict[str, Sequence[str]] = {}
     if task_options.each_line is not None:
         values[""] = _read_lines(options, task_options)
@@ -56,9 +52,7 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
     table: dict[str, Sequence[str]] = {}
     header: tuple[str, ...] = ()
     if task_options.each_row is not None:
-        header, table = read_table(
-            options, task_options.each_row, (*templates, task_options.into), tuple(values)
-        )
+        header, table = read_table(options, task_options.each_row, all_templates, tuple(values))
     values = table | values
     if values and task_options.array is not None:
         raise UsageError(
@@ -66,12 +60,10 @@ def build_array(options: GlobalOptions, task_options: TaskOptions, args: Sequenc
         )
     if values or task_options.array is not None:
         if not task_options.literal_braces:  # the SDK cannot validate --into or local --in paths
-            validate_braces((*templates, task_options.into), (*header, *values))
+            validate_braces(all_templates, (*header, *values))
         _check_placeholders(task_options, templates, tuple(values), table)
     if values and "" not in values and any("{}" in arg for arg in args):  # e.g. `find {dir} -exec rm {} +`
-        output.notify(
-            options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}"
-        )
+        notify(options, "note: {} becomes the index of the task; to keep it: --each 'text={}' and {text}")
     if not values:
         _warn_single_index(options, task_options.array)
         return parse_array(task_options.array, task_options.max_failures, task_options.at_once)
@@ -139,7 +131,7 @@ def _read_lines(options: GlobalOptions, task_options: TaskOptions) -> Sequence[s
     if not lines:
         raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
     if empty_count:
-        output.notify(options, f"note: {pluralize(empty_count, 'empty line')} left out")
+        notify(options, f"note: {pluralize(empty_count, 'empty line')} left out")
     return lines
 
 
@@ -164,13 +156,9 @@ def _check_placeholders(
 
     `columns` are the parameters from a CSV file, of which the command needs to use only one.
     """
-    verbatim_options = {
-        "--env": task_options.env,
-        "--cwd": [task_options.cwd or ""],
-        "--stdin": [task_options.stdin or ""],
-    }
-    for option, values in verbatim_options.items():
-        if placeholder := next(iter(find_placeholders(values or (), names)), None):
+    env, cwd, stdin = task_options.env or (), task_options.cwd or "", task_options.stdin or ""
+    for option, values in (("--env", env), ("--cwd", [cwd]), ("--stdin", [stdin])):
+        if placeholder := next(iter(find_placeholders(values, names)), None):
             raise UsageError(
                 f"{placeholder} is not replaced in {option}, only in the command, --in, --out, --stdout and --stderr",
                 f"env NAME={placeholder} PROGRAM ..."
@@ -191,6 +179,4 @@ def _warn_single_index(options: GlobalOptions, array: str | None) -> None:
     """Warn that ``--array 3`` creates one task, not three."""
     if array is not None and array.isdecimal() and int(array) > 1:
         last = int(array) - 1
-        output.notify(
-            options, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}"
-        )
+        notify(options, f"note: this is one task, with index {array}; for {array} tasks: --array 0-{last}")

@@ -36,8 +36,7 @@ Args = Annotated[
     typer.Argument(metavar="ARGS", help="Arguments of the task; {} becomes the array index."),
 ]
 File = Annotated[
-    str | None,
-    typer.Option("--file", metavar="FILE", help="Submit the tasks in a JSON file; - for stdin."),
+    str | None, typer.Option("--file", metavar="FILE", help="Submit the tasks in a JSON file; - for stdin.")
 ]
 Wait = Annotated[bool, typer.Option("--wait", help="Wait for the task; exit code 5 if it fails.")]
 Follow = Annotated[bool, typer.Option("--follow", help="Like --wait, and print the task's output.")]
@@ -61,11 +60,8 @@ class SubmitCommand(TaskCommand):
             raise
         # In `submit shell sh -c 'echo hi'`, -c is parsed as --cluster with the value 'echo hi'.
         options = resolve_options(ctx)
-        if (
-            "shell" in argv
-            and "-c" in argv[argv.index("shell") :]
-            and options.target.cluster not in (None, *cluster_names())
-        ):
+        has_shell_flag = "shell" in argv and "-c" in argv[argv.index("shell") :]
+        if has_shell_flag and options.target.cluster not in (None, *cluster_names()):
             message = f"-c names a cluster, and there is no cluster {options.target.cluster!r}"
             del flags["-c"]
             options.set_option("cluster", None)  # keep `-c` out of the hint
@@ -157,12 +153,10 @@ async def _submit_file(
         tasks = tuple(replace(task, submission=add_defaults(task.submission)) for task in parsed.tasks)
         workload = replace(parsed, tasks=tasks, request_id=parsed.request_id or request_id)
     else:
-        default_ids = (
-            [request_id] if len(parsed) == 1 else [f"{request_id}-{index}" for index in range(len(parsed))]
-        )
+        ids = [request_id] if len(parsed) == 1 else [f"{request_id}-{index}" for index in range(len(parsed))]
         workload = [
             replace(add_defaults(task), request_id=task.request_id or default_id)
-            for task, default_id in zip(parsed, default_ids, strict=True)
+            for task, default_id in zip(parsed, ids, strict=True)
         ]
         if wait and len(workload) == 1:
             [workload] = workload

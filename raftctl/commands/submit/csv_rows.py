@@ -29,17 +29,15 @@ def read_table(
         UsageError: the file is malformed, or a referenced column or cell is missing.
     """
     source = "standard input" if path == "-" else path
-    rows = _parse_rows(
-        read_input(path, options.explicit_timeout_s).decode("utf-8-sig", "surrogateescape"), source
-    )
+    text = read_input(path, options.explicit_timeout_s).decode("utf-8-sig", "surrogateescape")
+    rows = _parse_rows(text, source)
     if not rows:
         raise UsageError(f"--each-row: {source} is empty")
     header_line = min(rows)
     header = _parse_header([cell.strip() for cell in rows.pop(header_line)])
     names = tuple(name for name in header if name is not None)
-    used_names = {
-        name for name, _ in find_placeholders(templates, (*names, *other_names)).values() if name in names
-    }
+    placeholders = find_placeholders(templates, (*names, *other_names))
+    used_names = {name for name, _ in placeholders.values() if name in names}
     # With only GNU parallel-style placeholders such as {1}, a first row that starts with 1 is not a header.
     if all(map(str.isdecimal, used_names)):
         raise UsageError(
@@ -65,9 +63,8 @@ def read_table(
     # The first column labels the task. In `task list -o csv` output, use the first one after the built-in columns.
     builtin = views.data.CSV_COLUMNS
     custom = header[len(builtin) :] if header[:3] == list(builtin[:3]) else header
-    stored = used_names.union(
-        valid if len(names) <= _MAX_STORED_COLUMNS else [name for name in valid if name in custom][:1]
-    )
+    label_column = [name for name in valid if name in custom][:1]
+    stored = used_names.union(valid if len(names) <= _MAX_STORED_COLUMNS else label_column)
     positions = {name: header.index(name) for name in names if name in stored}
     return names, {name: [cells[column] for cells in rows.values()] for name, column in positions.items()}
 

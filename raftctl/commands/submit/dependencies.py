@@ -12,6 +12,8 @@ from raftctl.client.models import Condition, Dependency
 from raftctl.client.reads import selectors
 from raftctl.errors import UsageError
 
+_GROUP_SEPARATOR = r"(?<=:ok),|(?<=:any),|(?<=:failed),"
+
 
 class DependencyResolver:
     """Resolves selectors (names, ranges, lists and ``last``) to ids.
@@ -32,22 +34,16 @@ class DependencyResolver:
         Raises:
             UnknownName: a name matches no task or job.
         """
-        parts = [
-            split_condition(part)
-            for text in after
-            for part in re.split(r"(?<=:ok),|(?<=:any),|(?<=:failed),", text)
-        ]
+        parts = [split_condition(part) for text in after for part in re.split(_GROUP_SEPARATOR, text)]
         parts += [(selector, Condition.EACH) for selector in after_each]
         dependencies = []
         for selector, condition in parts:
             # With several matches, ``:failed`` would require all of them to fail, and an alert would miss a failure.
             only_newest = condition in (Condition.EACH, Condition.FAILED)
             for resolution in await self._lookup(selector, only_newest=only_newest):
-                ids = [resolution.newest] if only_newest else resolution.ids
-                dependencies += [
-                    Dependency(ident, Condition.ANY if ident in resolution.ignored else condition)
-                    for ident in ids
-                ]
+                for ident in [resolution.newest] if only_newest else resolution.ids:
+                    may_fail = ident in resolution.ignored
+                    dependencies.append(Dependency(ident, Condition.ANY if may_fail else condition))
         return tuple(dependencies)
 
     async def resolve_inputs(self, text: str) -> list[str]:
@@ -60,9 +56,8 @@ class DependencyResolver:
         first, *rest = [match.start() for match in re.finditer(r":|\Z", text)]
         for end in (first, *rest):
             with contextlib.suppress(UnknownName):
-                return [
-                    target.newest + text[end:] for target in await self._lookup(text[:end], only_newest=True)
-                ]
+                resolutions = await self._lookup(text[:end], only_newest=True)
+                return [resolution.newest + text[end:] for resolution in resolutions]
         raise selectors.unknown_name_error(text[:first])
 
     async def _lookup(self, selector: str, *, only_newest: bool) -> list[selectors.Resolution]:

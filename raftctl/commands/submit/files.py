@@ -19,9 +19,10 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftctl.base.text import sanitize
-from raftctl.cli import interrupts, output
+from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import (
     INLINE_BYTES,
@@ -106,11 +107,8 @@ def _check_file_options(submission: Submission, task_options: TaskOptions) -> No
         check_pattern(pattern)
     if task_options.stdin and task_options.stdin != "-":
         Path(task_options.stdin).stat()  # raises if it is missing
-    for option, path in (
-        ("--into", task_options.into),
-        ("--stdout", task_options.stdout),
-        ("--stderr", task_options.stderr),
-    ):
+    paths = {"--into": task_options.into, "--stdout": task_options.stdout, "--stderr": task_options.stderr}
+    for option, path in paths.items():
         reject_path_traversal(option, path, submission.array)
     if task_options.into:
         _check_writable("--into", _expand_template(task_options.into, submission))
@@ -162,7 +160,7 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
             path = os.path.normpath(os.path.join(directory, filename))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
                 text = f"several tasks write {sanitize(filename)} with >, and overwrite each other"
-                output.notify(options, f"note: {text}; add a value that differs to the name of the file")
+                notify(options, f"note: {text}; add a value that differs to the name of the file")
                 return
 
 
@@ -225,7 +223,7 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     label = "standard input" if name == "-" else sanitize(name)
     # Explain a long wait for EOF: the program may not need any input.
     text = f"waiting for the end of {label}; if the program needs none: </dev/null"
-    notice = Timer(_STDIN_NOTICE_DELAY_S, output.notify, (options, text))
+    notice = Timer(_STDIN_NOTICE_DELAY_S, notify, (options, text))
     with ExitStack() as cleanup:
         try:
             notice.start()
@@ -267,12 +265,9 @@ def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> N
     for path in inputs.values():
         skipped = list_special_files(path) if path.is_dir() else {}
         for name, label in islice(skipped.items(), _MAX_LISTED_FILES):
-            output.notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {label}")
-        if len(skipped) > _MAX_LISTED_FILES:
-            output.notify(
-                options,
-                f"note: {len(skipped) - _MAX_LISTED_FILES} more of these are in {sanitize(str(path))}",
-            )
+            notify(options, f"note: {sanitize(str(path / name))} is not sent, because it is {label}")
+        if (omitted := len(skipped) - _MAX_LISTED_FILES) > 0:
+            notify(options, f"note: {omitted} more of these are in {sanitize(str(path))}")
 
 
 def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:
@@ -299,7 +294,6 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
             raise UsageError(
                 f"{arg} is not among the input files, and the task runs in its own directory", hint
             )
-        output.notify(
-            options,
-            f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {hint}",
+        notify(
+            options, f"note: the task runs in its own directory, without {sanitize(name)}; to send it: {hint}"
         )

@@ -1,8 +1,8 @@
 """Parsers for task option values, such as ``--array 0-99%4`` and ``--backoff exp:1s..60s``."""
 
-import itertools
 import re
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 
 from raftctl.base.durations import parse_duration_ms
@@ -56,9 +56,7 @@ def parse_array(text: str | None, max_failures: int, at_once: int = 0) -> ArrayR
         return ArrayRange(first[0], first[-1], max_failures, max_running=max_running)
     if sum(map(len, ranges)) > _MAX_INDEXES:
         raise UsageError(f"--array {text} has more than {_MAX_INDEXES} indexes", "submit it in parts")
-    return ArrayRange.of(
-        itertools.chain.from_iterable(ranges), max_failures=max_failures, max_running=max_running
-    )
+    return ArrayRange.of(chain.from_iterable(ranges), max_failures=max_failures, max_running=max_running)
 
 
 def _parse_indexes(text: str, part: str) -> range:

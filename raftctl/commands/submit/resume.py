@@ -11,6 +11,7 @@ import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
@@ -196,11 +197,8 @@ async def fetch_history(client: AsyncClient, submission: Submission) -> History:
     task_ids = {task.task_id for task in tasks}
     for job_id in dict.fromkeys(task.job_id for task in tasks if task.job_id and not task.state.terminal):
         job = await client.job(job_id)
-        if (
-            job.kind
-            and job.task_ids[-1] not in task_ids
-            and job.total - job.ended > await _count_unfinished(client, job_id)
-        ):
+        is_partial = job.kind and job.task_ids[-1] not in task_ids
+        if is_partial and job.total - job.ended > await _count_unfinished(client, job_id):
             raise CliError(
                 f"{job_id} is so large that some of its tasks cannot be compared yet",
                 f"raftctl wait {job_id}",
@@ -327,10 +325,8 @@ async def resume(
             warn_accepted(options, [accepted])
         await warn_unschedulable(options, client, submitted)
         return
-    downloader.reused_indexes, downloader.succeeded_ids = (
-        plan.indexes,
-        {task.task_id for task in plan.succeeded},
-    )
+    downloader.reused_indexes = plan.indexes
+    downloader.succeeded_ids = {task.task_id for task in plan.succeeded}
     task_ids = [task.task_id for task in plan.active]
     async with task_group() as group:
         job_wait = None
@@ -338,16 +334,8 @@ async def resume(
             output.notify(options, format_submitted(accepted))
             if accepted.job_id:
                 cancel = not accepted.duplicate  # a duplicate's job belongs to another command
-                coro = wait_for(
-                    options,
-                    client,
-                    [accepted.job_id],
-                    follow=True,
-                    cancel=cancel,
-                    submitted=submitted,
-                    downloader=downloader,
-                )
-                job_wait = group.create_task(coro)
+                follow = partial(wait_for, options, client, follow=True, downloader=downloader)
+                job_wait = group.create_task(follow([accepted.job_id], cancel=cancel, submitted=submitted))
             else:
                 task_ids.append(accepted.task_id)
         task_wait = group.create_task(_follow(options, client, task_ids, downloader))
@@ -366,9 +354,9 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
     last.save_submission(client.place, newest.task_id, newest.request_id)
     planned_ids = [f"t{ref.task_id}" for ref in sorted(plan.reused, key=lambda ref: ref.index or 0)]
     latest = selectors.get_id(await selectors.find_newest(client, name, newest.owner) or newest)
-    named_ids = (
-        await resolve_ids(client, [latest], IdKind.TASKS) if len(plan.prior) <= MAX_REUSED else planned_ids
-    )
+    if len(plan.prior) > MAX_REUSED:
+        return
+    named_ids = await resolve_ids(client, [latest], IdKind.TASKS)
     signatures = {
         task.task_id: (task.state, task.args, task.surroundings_digest, _input_set(task.files, task.inputs))
         for task in plan.prior
@@ -377,8 +365,8 @@ async def _update_last(options: GlobalOptions, client: AsyncClient, name: str, p
         output.suggest(
             options,
             f"note: for `result`, --after and --in, {name} still means {newest.job_id or newest.task_id}, which has "
-            f"other tasks or another order. To get a new job, run one task again: raftctl task purge {planned_ids[-1]}, "
-            "and repeat the command",
+            f"other tasks or another order. To get a new job, run one task again: raftctl task purge "
+            f"{planned_ids[-1]}, and repeat the command",
         )
 
 
@@ -386,11 +374,11 @@ async def _follow(
     options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], downloader: Downloader
 ) -> tuple[list[Task], list[str]]:
     """Run `print_as_completed` for tasks that Ctrl-C should leave running."""
+    if not task_ids:
+        return [], []
     try:
         async with asyncio.timeout(options.explicit_timeout_s):
-            return (
-                await print_as_completed(options, client, task_ids, "", downloader) if task_ids else ([], [])
-            )
+            return await print_as_completed(options, client, task_ids, "", downloader)
     except TimeoutError:
         raise timeout_error(
             task_ids[0], options.explicit_timeout_s, other_count=len(task_ids) - 1, follow=False

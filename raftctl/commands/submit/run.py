@@ -132,30 +132,24 @@ async def run(
     if task_options.outputs and not detach:
         into = into or os.curdir
     # A terminal is treated as empty input.
-    takes_stdin = (
-        task_options.stdin is None
-        and "-" not in task_options.value_files
-        and not dry_run
-        and not sys.stdin.isatty()
-    )
+    stdin_is_free = task_options.stdin is None and "-" not in task_options.value_files
+    takes_stdin = stdin_is_free and not dry_run and not sys.stdin.isatty()
     stdin = "-" if takes_stdin else task_options.stdin
     task_options = replace(task_options, stdin=stdin, into=into, upload_files=resumes or not dry_run)
     submission = await _build_program_submission(options, client, task_options, program, args or [])
-    downloader = Downloader(options, client, into, submission)
+    downloader = None if detach else Downloader(options, client, into, submission)
     line = program if looks_unsplit(program) else ""
     if resumes and dry_run:
         plan = plan_resume(submission, line, await fetch_history(client, submission))
         notify(options, format_plan(plan))
         _print_commands(options, submission, line, plan.missing)
     elif resumes:
-        await resume(options, client, submission, line, None if detach else downloader)
+        await resume(options, client, submission, line, downloader)
     elif dry_run:
         validate_submission(submission)
         _print_commands(options, submission, line, submission.array.indexes if submission.array else [None])
     else:
-        await _run(
-            options, client, submission, None if detach else downloader, task_options, takes_stdin=takes_stdin
-        )
+        await _run(options, client, submission, downloader, task_options, takes_stdin=takes_stdin)
 
 
 async def _run(
@@ -193,9 +187,8 @@ def _print_commands(
     for index in indexes:
         values = submission.array.values_at(index or 0) if submission.array else ()
         argv = (fill(arg, index, values) for arg in submission.args)
-        lines.append(
-            sanitize(from_utf8(format_shell_line(line, index, values) if line else shlex.join(argv)))
-        )
+        command = format_shell_line(line, index, values) if line else shlex.join(argv)
+        lines.append(sanitize(from_utf8(command)))
     emit(options, lines, lines, lambda: "\n".join(lines))
 
 

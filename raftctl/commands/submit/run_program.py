@@ -144,9 +144,8 @@ class AttachedProgram:
                     await watch.wait_finished(current)
             if not watch.task.state.terminal:
                 await self._client.cancel(task_id)
-                if watch.task.grace_ms and any(
-                    attempt.outcome is AttemptOutcome.RUNNING for attempt in watch.task.attempts
-                ):
+                outcomes = [attempt.outcome for attempt in watch.task.attempts]
+                if watch.task.grace_ms and AttemptOutcome.RUNNING in outcomes:
                     grace = format_duration(watch.task.grace_ms)
                     output.notify(
                         self._options, f"{task_id} has {grace} to end; press Ctrl-C again to stop waiting"

@@ -125,11 +125,9 @@ async def send(
     """
     submissions = workload if isinstance(workload, list) else [workload]
     request_id = request_id or submissions[0].request_id
-    hint = (
-        "run it again"
-        if request_id.startswith(RESUME_ID_PREFIX)
-        else f"run it again with --request-id {request_id}"
-    )
+    is_resume = request_id.startswith(RESUME_ID_PREFIX)
+    hint = "run it again" if is_resume else f"run it again with --request-id {request_id}"
+    is_batch = isinstance(workload, list)
     replies: list[Accepted | Exception] = []
 
     def describe_unconfirmed() -> str:
@@ -143,17 +141,11 @@ async def send(
             for batch in split_batches(workload if isinstance(workload, list) else [workload]):
                 replies += await client.submit_many(batch)
     except asyncio.CancelledError:
-        warning = (
-            describe_unconfirmed()
-            if isinstance(workload, list)
-            else "the cluster may have accepted the submission"
-        )
+        warning = describe_unconfirmed() if is_batch else "the cluster may have accepted the submission"
         output.notify(options, f"{warning}; to be sure, {hint}")
         raise
     except errors.Unavailable as error:
-        message = (
-            f"{error.message}; {describe_unconfirmed()}" if isinstance(workload, list) else error.message
-        )
+        message = f"{error.message}; {describe_unconfirmed()}" if is_batch else error.message
         raise CliError(
             message, f"{error.try_}, then {hint}" if error.try_ else hint, error.exit_code
         ) from error
@@ -173,28 +165,22 @@ def _rejection_error(options: GlobalOptions, workload: Workload, rejections: lis
     if isinstance(workload, list):
         message = f"{len(rejections)} of {len(workload)} submissions were refused; the first: {first}"
         return CliError(message, getattr(first, "try_", ""), getattr(first, "exit_code", ExitCode.ERROR))
-    if (
-        isinstance(workload, Submission)
-        and isinstance(first, errors.UnknownKind)
-        and guess_argv([workload.kind])
-    ):
+    is_unknown_kind = isinstance(first, errors.UnknownKind)
+    if is_unknown_kind and isinstance(workload, Submission) and guess_argv([workload.kind]):
         return UsageError(f"{workload.kind} is a program, and not a kind of task", suggest_run(options.argv))
     return first
 
 
 def print_ids(options: GlobalOptions, accepted: list[Accepted], *, as_list: bool) -> None:
     """Print the assigned ids. With `as_list`, JSON output is a list even for a single submission."""
-    ids, values = (
-        _accepted_ids(accepted),
-        [views.data.dump_accepted(reply) for reply in accepted] if options.for_scripts else [None],
-    )
+    ids = _accepted_ids(accepted)
+    values = [views.data.dump_accepted(reply) for reply in accepted] if options.for_scripts else [None]
     if len(accepted) == 1:
         # The client resends a request whose response was lost, e.g. during an election. The cluster then reports a
         # duplicate, although the task is new to the user.
         is_duplicate = accepted[0].duplicate and not is_generated_id(accepted[0].request_id)
-        text = format_submitted(accepted[0]) + (
-            " (already known; nothing new was submitted)" if is_duplicate else ""
-        )
+        suffix = " (already known; nothing new was submitted)" if is_duplicate else ""
+        text = format_submitted(accepted[0]) + suffix
     else:
         preview = ids if len(ids) <= 4 else [*ids[:2], "...", ids[-1]]
         text = f"submitted {len(ids)}: {' '.join(preview) or 'nothing'}"

@@ -17,7 +17,7 @@ _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 _LITERAL_FORMATS = {"": "%s", '"': '"%s"', "'": "'%s'"}
 """Likewise for a value that is already quoted."""
 
-_EVALUATING_SYNTAX = re.compile(r"""(?x)
+_EVAL_SYNTAX = re.compile(r"""(?x)
       \$?\(\( | \$\[ | \[\[(?=\s)                   # arithmetic, and conditions
     | \$\{(?!\w+\})                                 # ${x:1}, ${!x} and others, but not ${x}
     | \$\#?\w+\[ | \]\+?= | \w=\(                   # the subscripts of arrays
@@ -56,9 +56,7 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     if array is None:
         return _build_argv(line, {})
     expansions = _collect_values(line, array)
-    if expansions and (
-        syntax := _EVALUATING_SYNTAX.search(placeholder_regex(tuple(expansions)).sub("$?", line))
-    ):
+    if expansions and (syntax := _EVAL_SYNTAX.search(placeholder_regex(tuple(expansions)).sub("$?", line))):
         for placeholder, values in expansions.items():
             if unsafe := next(filter(_UNSAFE_VALUE.search, values), ""):
                 raise UsageError(
@@ -73,9 +71,8 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
     }
     argv = _build_argv(line, variables)
     # The node expands all remaining placeholders, and a crafted column name could match a variable reference.
-    if collisions := find_placeholders(argv[-1:], array.names).keys() - (
-        expansions.keys() - variables.keys()
-    ):
+    inlined = expansions.keys() - variables.keys()
+    if collisions := find_placeholders(argv[-1:], array.names).keys() - inlined:
         raise UsageError(
             f"{min(collisions)} cannot be put into this command line", "give the value another name"
         )
@@ -85,9 +82,10 @@ def build_shell_argv(line: str, array: ArrayRange | None) -> tuple[str, ...]:
 def _collect_values(line: str, array: ArrayRange) -> dict[str, list[str]]:
     """Return the values for each placeholder in the line. Array indexes are represented by a single 0."""
     values = {key.name: key.values for key in array.parameters}
-    used = find_placeholders([line], array.names)
+    placeholders = find_placeholders([line], array.names)
     return {
-        key: [*map(MODIFIERS[modifier], values.get(name, ["0"]))] for key, (name, modifier) in used.items()
+        key: [*map(MODIFIERS[modifier], values.get(name, ["0"]))]
+        for key, (name, modifier) in placeholders.items()
     }
 
 
@@ -110,17 +108,16 @@ def build_comparable_argv(line: str, array: ArrayRange | None, prior_argv: Seque
     """
     assigned = {arg.partition("=")[0] for arg in prior_argv}
     try:
-        return _build_argv(
-            line, {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
-        )
+        variables = {key: name for key, name in _assign_variables(line, array).items() if name in assigned}
+        return _build_argv(line, variables)
     except UsageError:  # the prior task must have had a different command line
         return _build_argv(line, {})
 
 
 def _assign_variables(line: str, array: ArrayRange | None) -> dict[str, str]:
     """Map each placeholder in the line to an environment variable name."""
-    used = find_placeholders([line], array.names if array is not None else ())
-    return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(used, 1)}
+    placeholders = find_placeholders([line], array.names if array is not None else ())
+    return {placeholder: f"RAFTCTL_VALUE_{index}" for index, placeholder in enumerate(placeholders, 1)}
 
 
 def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
@@ -132,8 +129,8 @@ def _build_argv(line: str, variables: Mapping[str, str]) -> tuple[str, ...]:
 
 def format_shell_line(line: str, index: int | None, values: Sequence[Value]) -> str:
     """Format one task's command line for display, quoting values where necessary."""
-    used = find_placeholders([line], tuple(value.name for value in values))
-    texts = {placeholder: fill(placeholder, index, values) for placeholder in used}
+    placeholders = find_placeholders([line], tuple(value.name for value in values))
+    texts = {placeholder: fill(placeholder, index, values) for placeholder in placeholders}
     if index is None or all(shlex.quote(text) == text for text in texts.values()):
         return fill(line, index, values)
     return _substitute(line, {key: shlex.quote(text) for key, text in texts.items()}, _LITERAL_FORMATS)

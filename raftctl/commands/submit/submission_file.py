@@ -177,10 +177,7 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
         if ref in positions:
             edges.append(GraphEdge(positions[ref], condition))
         elif ref.isdecimal():  # more likely a mistyped graph id than a cluster task id
-            raise UsageError(
-                f"no task of the graph has the id {ref}",
-                f'"t{ref}" for an earlier task',
-            )
+            raise UsageError(f"no task of the graph has the id {ref}", f'"t{ref}" for an earlier task')
         else:
             external.append(text)
     after = await resolver.resolve(external, raw.after_each)

@@ -57,13 +57,9 @@ def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str
     def format_line(reply: Affected) -> str:
         if not reply.count:
             return f"{reply.id} has already ended"
-        text = (
-            f"{reply.id}: {pluralize(reply.count, 'task')} {action}"
-            if is_job(reply.id)
-            else f"{reply.id} {action}"
-        )
+        subject = f"{reply.id}: {pluralize(reply.count, 'task')}" if is_job(reply.id) else reply.id
         may_run = action == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
-        return f"{text}; running tasks go on" if may_run else text
+        return f"{subject} {action}" + ("; running tasks go on" if may_run else "")
 
     show_affected(options, replies, f"{action}_count", format_line)
 
@@ -81,12 +77,9 @@ def show_affected(
         format_line: formats one reply for text output.
     """
     replies = list({reply.id: reply for reply in replies}.values())  # selectors may overlap
-    output.emit(
-        options,
-        output.unwrap_single([views.data.dump_affected(reply, count_key) for reply in replies]),
-        [reply.id for reply in replies if reply.error is None],
-        lambda: "\n".join(format_line(reply) for reply in replies if reply.error is None),
-    )
+    document = output.unwrap_single([views.data.dump_affected(reply, count_key) for reply in replies])
+    lines = {reply.id: format_line(reply) for reply in replies if reply.error is None}
+    output.emit(options, document, list(lines), lambda: "\n".join(lines.values()))
     for reply in replies:
         if reply.error is not None:
             raise reply.error
@@ -99,8 +92,5 @@ def _format_cancelled(reply: Affected) -> str:
         return f"{reply.id} is being stopped"
     if reply.count:
         return f"{reply.id} cancelled"
-    return (
-        f"{reply.id} has already {reply.state}"
-        if reply.state != "cancelled"
-        else f"{reply.id} is already cancelled"
-    )
+    verb = "is" if reply.state == "cancelled" else "has"
+    return f"{reply.id} {verb} already {reply.state}"

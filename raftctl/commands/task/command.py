@@ -114,12 +114,9 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     """
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
-    output.emit(
-        options,
-        output.unwrap_single([views.data.dump_task(task) for task in tasks]),
-        [task.task_id for task in tasks],
-        lambda: views.tasks.stack([views.tasks.render_task(task, now_ms(task.read)) for task in tasks]),
-    )
+    document = output.unwrap_single([views.data.dump_task(task) for task in tasks])
+    details = (views.tasks.render_task(task, now_ms(task.read)) for task in tasks)
+    output.emit(options, document, [task.task_id for task in tasks], lambda: views.tasks.stack(list(details)))
     raise_if_missing(task_ids, tasks)
 
 
@@ -257,22 +254,17 @@ async def retry(
                 output.suggest(options, f"note: {note}")
     finally:
         if accepted:  # even after an error or Ctrl-C, so that the user does not resubmit these tasks
-            output.emit(
-                options,
-                output.unwrap_single(
-                    [
-                        views.data.dump_accepted(reply)
-                        | {"retry_of": original, "revived": list(reply.revived)}
-                        for original, reply in accepted.items()
-                    ]
-                ),
-                [
-                    ident
-                    for reply in accepted.values()
-                    for ident in (reply.job_id or reply.task_id, *reply.revived)
-                ],
-                lambda: "\n".join(_format_retry(original, reply) for original, reply in accepted.items()),
-            )
+            _emit_retries(options, accepted)
+
+
+def _emit_retries(options: GlobalOptions, accepted: dict[str, Accepted]) -> None:
+    documents = [
+        views.data.dump_accepted(reply) | {"retry_of": original, "revived": list(reply.revived)}
+        for original, reply in accepted.items()
+    ]
+    ids = [ident for reply in accepted.values() for ident in (reply.job_id or reply.task_id, *reply.revived)]
+    lines = (_format_retry(original, reply) for original, reply in accepted.items())
+    output.emit(options, output.unwrap_single(documents), ids, lambda: "\n".join(lines))
 
 
 def _format_retry(original: str, reply: Accepted) -> str:
@@ -280,9 +272,8 @@ def _format_retry(original: str, reply: Accepted) -> str:
     if not reply.revived:
         return text
     first, *rest = reply.revived
-    return (
-        f"{text}\nsubmitted {first}{f'-{rest[-1]}' if rest else ''}; what was cancelled because of {original}"
-    )
+    id_range = f"{first}-{rest[-1]}" if rest else first
+    return f"{text}\nsubmitted {id_range}; what was cancelled because of {original}"
 
 
 @app.command()
@@ -311,22 +302,12 @@ async def purge(
     states = _parse_states(state)
     age_ms = None if older_than is None else parse_duration_ms(older_than)
     targets = await resolve_ids(client, ids or (), own=True)
-    targets += [
-        retry_id
-        for ident in targets
-        if is_job(ident)
-        for retry_id in await _find_standalone_retries(client, ident)
-    ]
+    for job_id in list(filter(is_job, targets)):
+        targets += await _find_standalone_retries(client, job_id)
     purged = await client.purge(*dict.fromkeys(targets), older_than_ms=age_ms, states=states)
-    output.emit(
-        options,
-        {
-            "purged": purged.count,
-            "refused": [{"id": ident, "error": str(error)} for ident, error in purged.refused],
-        },
-        [],
-        lambda: f"deleted {pluralize(purged.count, 'record')}",
-    )
+    rejections = [{"id": ident, "error": str(error)} for ident, error in purged.refused]
+    document = {"purged": purged.count, "refused": rejections}
+    output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")
     for _, error in purged.refused:
         raise error
 
@@ -378,13 +359,11 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        targets = await resolve_last_runs(
-            client, await resolve_ids(client, ids or [selectors.LAST], runs=True)
-        )
+        targets = await resolve_ids(client, ids or [selectors.LAST], runs=True)
+        targets = await resolve_last_runs(client, targets)
         if follow:
-            await follow_tasks(
-                options, client, await resolve_ids(client, targets, IdKind.TASKS), attempt, tail
-            )
+            task_ids = await resolve_ids(client, targets, IdKind.TASKS)
+            await follow_tasks(options, client, task_ids, attempt, tail)
         elif failed or len(targets) > 1 or is_job(targets[0]):
             await print_outputs(options, client, targets, attempt, tail, failed_only=failed)
         else:

@@ -78,14 +78,9 @@ async def _emit_details(
             details.append(views.tasks.render_task(item, now_ms(item.read)))
         else:
             failures = await fetch_failures(client, item)
-            documents.append(
-                views.data.dump_job(item)
-                | {
-                    "args": list(item.args),
-                    "evicted_count": item.evicted_count,
-                    "failures": [views.data.dump_failures(group) for group in failures],
-                }
-            )
+            groups = [views.data.dump_failures(group) for group in failures]
+            extra = {"args": list(item.args), "evicted_count": item.evicted_count, "failures": groups}
+            documents.append(views.data.dump_job(item) | extra)
             details.append(views.tasks.render_job(item, now_ms(item.read), failures))
     output.emit(options, output.unwrap_single(documents), ids, lambda: views.tasks.stack(details))
 

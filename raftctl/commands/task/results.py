@@ -98,12 +98,9 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         for task in succeeded:  # validate before writing anything
             downloader.validate(task)
         files = {task.task_id: [str(path) for path in await downloader.save(task)] for task in succeeded}
-        output.emit(
-            options,
-            output.unwrap_single([{"task_id": task_id, "files": paths} for task_id, paths in files.items()]),
-            [path for paths in files.values() for path in paths],
-            downloader.format_summary,
-        )
+        documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
+        all_paths = [path for paths in files.values() for path in paths]
+        output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)
     _raise_if_failed(tasks, "no output files, because only tasks that succeed return files")
 
 

@@ -53,8 +53,7 @@ async def read_each(
     """
     for start in range(0, len(tasks), MAX_CONCURRENT_READS):
         async with task_group() as group:
-            reads = [
-                (task, group.create_task(read(task))) for task in tasks[start : start + MAX_CONCURRENT_READS]
-            ]
+            batch = tasks[start : start + MAX_CONCURRENT_READS]
+            reads = [(task, group.create_task(read(task))) for task in batch]
         for task, future in reads:
             yield task, future.result()

@@ -44,7 +44,7 @@ class Downloader:
         self._indexes = frozenset(array.indexes if array else [None])
         self.reused_indexes: Mapping[str, int | None] = {}
         self.succeeded_ids: set[str] = set()
-        self._preserved_paths: set[Path] = set()
+        self._edited_paths: set[Path] = set()
         self._writers: dict[Path, str] = {}
         self._saved_tasks: list[Task] = []
         self._skip_notes: list[str] = []
@@ -82,7 +82,7 @@ class Downloader:
         claim = partial(self._claim_path, task, destination.directory)
         destination.preserve_edits = task.task_id in self.succeeded_ids
         paths = await self._client.download_files(task, destination, check=claim)
-        self._preserved_paths.update(destination.kept)
+        self._edited_paths.update(destination.kept)
         for path in destination.kept:
             text = f"kept {sanitize(str(path))}, which differs from the result of {task.task_id}"
             output.notify(self._options, f"note: {text}; to get that, delete the file and repeat the command")
@@ -98,7 +98,7 @@ class Downloader:
         files = {
             name: ref
             for name, ref in task.output_files.items()
-            if name not in skipped and destination.directory / name not in self._preserved_paths
+            if name not in skipped and destination.directory / name not in self._edited_paths
         }
         self._saved_tasks.append(replace(task, output_files=files))
         return paths
@@ -109,9 +109,8 @@ class Downloader:
             self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return
-        hint = (
-            f"raftctl result {task.job_id or task.task_id} --into {shlex.quote(os.path.join(self._into, ''))}"
-        )
+        directory = shlex.quote(os.path.join(self._into, ""))
+        hint = f"raftctl result {task.job_id or task.task_id} --into {directory}"
         try:
             await self.save(task)
         except asyncio.CancelledError:
@@ -144,9 +143,7 @@ class Downloader:
         """Describe how many files were written, and where."""
         location = "this directory" if self._into == os.curdir else sanitize(self._into)
         # Count paths rather than blobs, because an archive holds many files.
-        counts = Counter(
-            task_id for path, task_id in self._writers.items() if path not in self._preserved_paths
-        )
+        counts = Counter(task_id for path, task_id in self._writers.items() if path not in self._edited_paths)
         count = sum(counts[task.task_id] for task in self._saved_tasks)
-        saved = [] if self._preserved_paths and not count else self._saved_tasks
+        saved = [] if self._edited_paths and not count else self._saved_tasks
         return f"wrote {views.tasks.summarize_files(saved, count)} to {location}"

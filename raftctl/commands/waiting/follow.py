@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, closing
 from functools import partial
 
-from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
 from raftctl.client import errors
 from raftctl.client.async_client import AsyncClient
@@ -31,7 +31,7 @@ _PENDING_NOTICE_DELAY_S = 2.0
 _RELEASE_TIMEOUT_S = 1.0
 """The timeout for releasing the output stream when the command exits early."""
 
-_RECONNECT_NOTICE_DELAY_S = 2.0
+_OUTAGE_NOTICE_DELAY_S = 2.0
 """How long a connection may be down before we report it. Failover from a single lost node is faster."""
 
 _LOST_NODE_TIMEOUT_S = 60.0
@@ -119,7 +119,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                 if batch.interruption is not None:
                     text = f"{batch.interruption}: trying again; {task_id} is still in the cluster"
                     notice_timer.callback(
-                        loop.call_later(_RECONNECT_NOTICE_DELAY_S, output.notify, options, text).cancel
+                        loop.call_later(_OUTAGE_NOTICE_DELAY_S, notify, options, text).cancel
                     )
                 for change in batch.changes:
                     if change.task is not None:
@@ -136,7 +136,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
 
 def open_transcript(options: GlobalOptions, task_id: str) -> closing[Transcript]:
     """Return a context manager that yields a `Transcript` for the task."""
-    return closing(Transcript(task_id, partial(output.notify, options), is_terminal=sys.stdout.isatty()))
+    return closing(Transcript(task_id, partial(notify, options), is_terminal=sys.stdout.isatty()))
 
 
 async def follow_tasks(
@@ -145,7 +145,7 @@ async def follow_tasks(
     """Follow each task's output in turn until it finishes. See `print_output` for the arguments."""
     for task_id in task_ids:
         if len(task_ids) > 1:
-            output.notify(options, f"==> {task_id} <==")
+            notify(options, f"==> {task_id} <==")
         async with watch_task(options, client, task_id) as watch:
             reject_hidden(watch.task)
             if attempt:
@@ -182,7 +182,7 @@ async def follow_task(
         if attempt is None:
             return task
         if notice := _describe_rerun(watch.attempt(last_printed), attempt):
-            output.notify(options, f"{task.task_id}: {notice}")
+            notify(options, f"{task.task_id}: {notice}")
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
             await asyncio.get_running_loop().run_in_executor(_OUTPUT_THREAD, transcript.begin_attempt)
@@ -204,9 +204,8 @@ async def _release_output(client: AsyncClient, task_id: str, attempt: int) -> No
 
 
 def _next_attempt(task: Task, last_printed: int) -> Attempt | None:
-    return next(
-        (attempt for attempt in task.attempts if attempt.number > last_printed and not attempt.reserved), None
-    )
+    started = (attempt for attempt in task.attempts if not attempt.reserved)
+    return next((attempt for attempt in started if attempt.number > last_printed), None)
 
 
 def _describe_rerun(previous: Attempt | None, attempt: Attempt) -> str:
@@ -284,7 +283,7 @@ async def _print_attempt(
         node = "its node" if (attempt := watch.attempt(attempt_no)) is None else attempt.node
         if lost_at_s is None:
             lost_at_s = time.monotonic()
-            output.notify(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
+            notify(options, f"{task_id}: waiting for {node}, which has the output but does not answer")
         is_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
         if is_finished and time.monotonic() - lost_at_s >= _LOST_NODE_TIMEOUT_S:
             raise errors.LogsGone(f"{node} has the rest, but does not answer")
@@ -299,8 +298,8 @@ async def _print_attempt(
             async with aclosing(logs) as chunks:
                 async for chunk in chunks:
                     lost_at_s = None
-                    if (fresh := seen.advance(chunk)) is not None:
-                        await printer.write(fresh)
+                    if (unseen := seen.advance(chunk)) is not None:
+                        await printer.write(unseen)
         except (errors.LogsGone, errors.Unavailable) as error:
             read_error = error.message  # the attempt may not have started yet
         with contextlib.suppress(TimeoutError):
@@ -314,4 +313,4 @@ async def _print_attempt(
         if transcript is not None and attempt.outcome is AttemptOutcome.SUCCEEDED:
             transcript.mark_incomplete(read_error)
         else:
-            output.notify(options, f"the rest of the output cannot be read: {read_error}")
+            notify(options, f"the rest of the output cannot be read: {read_error}")

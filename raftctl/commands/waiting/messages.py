@@ -36,12 +36,11 @@ def post_submit_error(error: RaftdError | OSError, ident: str) -> CliError:
     The message includes the task or job id, so that the user waits for it instead of resubmitting.
     """
     hint = f"raftctl wait {ident}"
+    prefix = f"{ident} was submitted, but then this failed"
     if isinstance(error, OSError):
-        return CliError(f"{ident} was submitted, but then this failed: {format_os_error(error)}", hint)
+        return CliError(f"{prefix}: {format_os_error(error)}", hint)
     mentions_id = re.search(rf"\b{ident}\b", error.message) is not None
-    message = (
-        error.message if mentions_id else f"{ident} was submitted, but then this failed: {error.message}"
-    )
+    message = error.message if mentions_id else f"{prefix}: {error.message}"
     return CliError(message, error.try_ or hint, error.exit_code)
 
 
@@ -93,7 +92,10 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
 
 EXPLAIN_TIMEOUT_S = 1.0
 MAX_EXPLANATIONS = 5
-_RESOURCE_SPLIT_HINT = "the nodes of a local cluster divide the machine; for one node with all of it: raftctl cluster up -n 1 NAME"
+_SPLIT_HINT = (
+    "the nodes of a local cluster divide the machine; "
+    "for one node with all of it: raftctl cluster up -n 1 NAME"
+)
 
 
 async def warn_unschedulable(
@@ -115,27 +117,19 @@ async def warn_unschedulable(
         return
     samples: dict[tuple[object, ...], str] = {}
     for submission, task_id in submitted:
-        requirements = (
-            submission.kind,
-            frozenset(submission.require.items()),
-            (submission.slots, submission.cpus, submission.mem, submission.gpus),
-            tuple(submission.after),
-        )
-        samples.setdefault(requirements, task_id)
+        labels = frozenset(submission.require.items())
+        requests = (submission.slots, submission.cpus, submission.mem, submission.gpus)
+        samples.setdefault((submission.kind, labels, requests, tuple(submission.after)), task_id)
     try:
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
-            explanations = [
-                await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]
-            ]
+            reports = [await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]]
     except (RaftdError, TimeoutError):
         return
-    for explanation in explanations:
-        if explanation.task.state is TaskState.CANCELLED and not will_wait:
-            output.notify(options, f"note: {views.tasks.format_outcome(explanation.task)}")
-        elif explanation.task.paused or (
-            explanation.nodes and not any(node.fits for node in explanation.nodes)
-        ):
-            await report_pending(options, client, explanation, "note: ")
+    for report in reports:
+        if report.task.state is TaskState.CANCELLED and not will_wait:
+            output.notify(options, f"note: {views.tasks.format_outcome(report.task)}")
+        elif report.task.paused or (report.nodes and not any(node.fits for node in report.nodes)):
+            await report_pending(options, client, report, "note: ")
 
 
 async def report_pending(
@@ -160,4 +154,4 @@ async def report_pending(
         options, f"{prefix}no node can run {task_id} now{reason}, so it waits; for details: {hint}"
     )
     if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
-        output.notify(options, f"note: {_RESOURCE_SPLIT_HINT}")
+        output.notify(options, f"note: {_SPLIT_HINT}")

@@ -47,9 +47,7 @@ async def show_progress(
                 yield
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
-        poll = (
-            partial(_poll_task, client, ids[0]) if is_single else _make_totals_poller(client, ids, finished)
-        )
+        poll = partial(_poll_task, client, ids[0]) if is_single else _make_poller(client, ids, finished)
         async with background_task(_refresh_loop(poll, show)):
             yield
 
@@ -89,7 +87,7 @@ async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
     return min([task.task_id async for task in tasks if task.paused], default="")
 
 
-def _make_totals_poller(
+def _make_poller(
     client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> ProgressPoller:
     """Return a poller for aggregate progress: ``j1 ━━━╸──── 12/20, 3 running, 0 failed``."""
@@ -144,9 +142,8 @@ async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], N
             show(await poll())
             last_reply_s = time.monotonic()
         except Unavailable as error:
-            message = (
-                f"no answer for {format_rough_duration(time.monotonic() - last_reply_s)}: {error.message}"
-            )
+            outage = format_rough_duration(time.monotonic() - last_reply_s)
+            message = f"no answer for {outage}: {error.message}"
             show(Text(message, style="yellow", no_wrap=True, overflow="ellipsis"))
         except RaftdError:
             return  # the command itself reports the same error

@@ -40,9 +40,8 @@ class LogWriter:
         if chunk.left_out_bytes:
             # Keep the marker out of stdout, which another program may be parsing.
             line_end = "\n" if self._mid_line else ""
-            output.print_error(
-                f"{line_end}... {format_size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
-            )
+            size = format_size(chunk.left_out_bytes)
+            output.print_error(f"{line_end}... {size} of {chunk.stream} missing here ...")
             self._mid_line = False
             return
         output.write_output(chunk.data, stderr=chunk.stream is OutputStream.STDERR)

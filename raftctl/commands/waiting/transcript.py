@@ -190,9 +190,8 @@ class Transcript:
                 self._mismatch = f"it {truncation}"
         if not self._mismatch:
             return
-        message = (
-            f"{views.tasks.format_outcome(task)}, but stdout does not have its whole output: {self._mismatch}"
-        )
+        outcome = views.tasks.format_outcome(task)
+        message = f"{outcome}, but stdout does not have its whole output: {self._mismatch}"
         if self._spool is not None:
             with suppress(OSError):
                 os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")

@@ -11,6 +11,7 @@ from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.output import notify
 from raftctl.cli.runner import task_group
 from raftctl.cli.selectors import warn_ambiguous
 from raftctl.client.async_client import AsyncClient
@@ -47,10 +48,8 @@ async def wait_for_selectors(
         if resolution.name:
             await _warn_older_failure(options, client, resolution)
     tracker = selectors.WaitSet(client, resolutions)
-    finished = {
-        selectors.get_id(item): item
-        for item in await wait_for(options, client, await tracker.next(), next_ids=tracker.next)
-    }
+    items = await wait_for(options, client, await tracker.next(), next_ids=tracker.next)
+    finished = {selectors.get_id(item): item for item in items}
     return [finished[ident] for ident in tracker.counted]
 
 
@@ -66,11 +65,9 @@ async def _warn_older_failure(
         limit=1,
     )
     async for task in failed:
-        is_older = parse_id(task.task_id) < resolution.last_task and {task.task_id, task.job_id}.isdisjoint(
-            resolution.ids
-        )
-        if is_older and not task.replaced_by:
-            output.notify(
+        is_older = parse_id(task.task_id) < resolution.last_task
+        if is_older and {task.task_id, task.job_id}.isdisjoint(resolution.ids) and not task.replaced_by:
+            notify(
                 options,
                 f"note: the older task {task.task_id} with this name has failed, which does not count here; "
                 "to get one outcome for several tasks, submit them as an array",
@@ -113,11 +110,10 @@ async def wait_for(
         if not follow or is_job(ids[0]):  # `follow_task` explains a single pending task itself
             await warn_unschedulable(options, client, submitted, will_wait=True)
         async with asyncio.timeout(timeout_s):
-            await (
-                _follow(options, client, ids, finished, downloader)
-                if follow
-                else _watch(options, client, ids, finished)
-            )
+            if follow:
+                await _follow(options, client, ids, finished, downloader)
+            else:
+                await _watch(options, client, ids, finished)
             while next_ids is not None and (new_ids := await next_ids()):
                 ids = [*ids, *new_ids]
                 await _watch(options, client, new_ids, finished)
@@ -168,9 +164,7 @@ async def _watch(
             await client.wait(
                 task_ids,
                 on_ended=on_finished,
-                on_interruption=lambda reason: output.notify(
-                    options, f"{reason}: connecting to another node"
-                ),
+                on_interruption=lambda reason: notify(options, f"{reason}: connecting to another node"),
             )
 
 
@@ -188,13 +182,13 @@ async def _follow(
             async with watch_task(options, client, ident) as watch:
                 finished[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_complete(task)
-        output.notify(options, views.tasks.format_outcome(task))
+        notify(options, views.tasks.format_outcome(task))
         return
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
         printed, incomplete = await print_as_completed(options, client, task_ids, ident, downloader)
     finished[ident] = job = await client.wait_job(ident)
-    await _summarize(options, client, job, partial(output.notify, options))
+    await _summarize(options, client, job, partial(notify, options))
     raise_if_incomplete(incomplete)
     if job.succeeded == job.total:
         raise_if_missing(task_ids, printed)
@@ -214,7 +208,7 @@ async def _summarize(
         for line in views.failures.format_groups(failures):
             show(line)
     except RaftdError as error:  # not fatal: the job has already finished
-        output.notify(options, f"the reasons of the failures cannot be read: {error.message}")
+        notify(options, f"the reasons of the failures cannot be read: {error.message}")
     if job.failed:
         failed = [task for failure in failures for task in failure.tasks]
         # A graph cannot be retried as a whole.
@@ -260,17 +254,13 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         )
         if isinstance(item, Job) and len(records) < item.total:
             incomplete.append(item.job_id)
-            output.notify(
+            notify(
                 options,
                 f"note: the cluster keeps only {len(records)} of the {item.total} tasks of {item.job_id}",
             )
         tasks |= {task.task_id: task for task in sorted(records, key=lambda task: task.array_index or 0)}
-    output.emit(
-        options,
-        output.unwrap_single([views.data.dump_task(task) for task in tasks.values()]),
-        tasks,
-        lambda: "",
-    )
+    documents = [views.data.dump_task(task) for task in tasks.values()]
+    output.emit(options, output.unwrap_single(documents), tasks, lambda: "")
     if incomplete:
         exit_if_failed(finished)
         jobs = " ".join(incomplete)
@@ -282,7 +272,6 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
 def exit_if_failed(finished: Sequence[Task | Job]) -> None:
     """Exit with code 5 unless every task, including those in jobs, succeeded."""
     for item in finished:
-        if not (
-            item.state is TaskState.SUCCEEDED if isinstance(item, Task) else item.succeeded == item.total
-        ):
+        ok = item.state is TaskState.SUCCEEDED if isinstance(item, Task) else item.succeeded == item.total
+        if not ok:
             raise typer.Exit(ExitCode.TASK_FAILED)
