@@ -56,7 +56,7 @@ class MapInput:
 
 
 @lru_cache(maxsize=3)  # for the function, the table and the arguments
-def _small_blob(digest: str) -> bytes | None:
+def _read_small_blob(digest: str) -> bytes | None:
     """Return the bytes of a blob; None if it is large. Asking the node each time would slow down short calls."""
     from raftd.tasks.context import current_context
 
@@ -71,18 +71,18 @@ def run_row(digests: Mapping[int, str], table: int) -> Any:
 
     context = current_context()
     assert context.array_index is not None, "a named map is an array"
-    path_of = cache(context.input)
+    blob_path = cache(context.input)
 
     def read(offset: int, length: int) -> bytes:
-        start = max(one for one in digests if one <= offset)
-        if (content := _small_blob(digests[start])) is not None:
+        start = max(base for base in digests if base <= offset)
+        if (content := _read_small_blob(digests[start])) is not None:
             return content[offset - start : offset - start + length]
-        with path_of(digests[start]).open("rb") as file:
+        with blob_path(digests[start]).open("rb") as file:
             file.seek(offset - start)
             return file.read(length)
 
-    def unpickle(number: int) -> Any:
-        spans = read(*_SPAN.unpack(read(table + number * _SPAN.size, _SPAN.size)))
+    def unpickle(index: int) -> Any:
+        spans = read(*_SPAN.unpack(read(table + index * _SPAN.size, _SPAN.size)))
         return load(b"".join(read(*span) for span in _SPAN.iter_unpack(spans)))
 
     function = unpickle(0)

@@ -17,46 +17,48 @@ from typing import Any
 from raftd.errors import InvalidArguments
 from raftd.tasks.pickles import Reducers, WithReducers, using
 
-_CURE = (
+_READ_ONLY_HINT = (
     "open it with mode='r' (mmap_mode='r' in np.load and joblib.load), and let the calls return their values"
 )
 
 
 def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
     """Share the memmaps of the calls that are pickled in this block. Refuse a writable one that cannot be shared."""
-    return using(_reducers(is_local=is_local, is_result=False))
+    return using(_make_reducers(is_local=is_local, is_result=False))
 
 
 def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
     """Run a batch on the cluster. Share the memmaps in its results if possible; otherwise they become copies."""
-    return WithReducers(batch(), _reducers(is_local=is_local, is_result=True))
+    return WithReducers(batch(), _make_reducers(is_local=is_local, is_result=True))
 
 
-def _reducers(**how: bool) -> Reducers:
+def _make_reducers(**options: bool) -> Reducers:
     numpy = sys.modules.get("numpy")
-    return dict.fromkeys((numpy.ndarray, numpy.memmap), partial(_reduce, **how)) if numpy else {}
+    return dict.fromkeys((numpy.ndarray, numpy.memmap), partial(_reduce, **options)) if numpy else {}
 
 
 def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
-    whole = array
-    while whole is not None and not isinstance(base := getattr(whole, "base", None), mmap.mmap):
-        whole = base
+    root = array
+    while root is not None and not isinstance(base := getattr(root, "base", None), mmap.mmap):
+        root = base
     # With the mode "c", the file lacks what this process has written.
-    if getattr(whole, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
+    if getattr(root, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
         return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    path = os.fspath(whole.filename or "")
+    path = os.fspath(root.filename or "")
     if is_local and os.path.exists(path):
         mode = "r+" if array.flags.writeable else "r"
-        mapping = {"mode": mode, "offset": whole.offset, "shape": whole.nbytes}
-        start = array.ctypes.data - whole.ctypes.data
+        mapping = {"mode": mode, "offset": root.offset, "shape": root.nbytes}
+        start = array.ctypes.data - root.ctypes.data
         view = {"shape": array.shape, "dtype": array.dtype, "offset": start, "strides": array.strides}
         return _open, (type(array), path, os.stat(path).st_ino, mapping, view)
     if not array.flags.writeable:
         return *array.__reduce__(), None, None, _set_read_only
     if is_result:
         return array.__reduce__()
-    why = "its file is deleted" if is_local else "the cluster is not a local one"
-    raise InvalidArguments(f"calls cannot write into the memmap {path or 'without a name'}: {why}", _CURE)
+    reason = "its file is deleted" if is_local else "the cluster is not a local one"
+    raise InvalidArguments(
+        f"calls cannot write into the memmap {path or 'without a name'}: {reason}", _READ_ONLY_HINT
+    )
 
 
 def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:
@@ -66,10 +68,10 @@ def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[s
         raise InvalidArguments(
             f"the file of the memmap {path} was replaced", "keep it until the calls have ended"
         )
-    whole = np.memmap(path, **mapping)
-    array = np.ndarray.__new__(cls, buffer=whole, **view)
+    root = np.memmap(path, **mapping)
+    array = np.ndarray.__new__(cls, buffer=root, **view)
     if cls is np.memmap:
-        array.__array_finalize__(whole)  # sets ``filename`` and ``mode``
+        array.__array_finalize__(root)  # sets ``filename`` and ``mode``
     return array
 
 

@@ -51,8 +51,8 @@ class PickledCall(NamedTuple):
     def payload(self) -> bytes:
         """Return the payload of the call's task. It has at most `INLINE_BYTES`."""
         match self.steps:
-            case [bytes(whole)]:
-                return whole
+            case [bytes(data)]:
+                return data
         return pickling.dump_call(call_in_parts, (self.steps,), {})
 
     def count_new_bytes(self) -> int:
@@ -66,15 +66,15 @@ class PickledCall(NamedTuple):
 
     def with_values(self, values: Sequence[Any]) -> PickledCall:
         """Return the call with the values of the futures among its arguments."""
-        return self._inside(call_with_values, self.steps, values)
+        return self._wrap(call_with_values, self.steps, values)
 
     def passed_to(self, runner: Any, *args: Any) -> PickledCall:
         """Return a call of `runner`. It gets a function that unpickles this call, and then `args`."""
-        return self._inside(runner, partial(_load, self.steps), *args)
+        return self._wrap(runner, partial(_load, self.steps), *args)
 
-    def _inside(self, fn: Any, *args: Any) -> PickledCall:
-        whole = pickle_call(fn, args, {}, by_name=self.by_name)
-        return PickledCall(whole.steps, {**self.parts, **whole.parts}, self.size_bytes + whole.size_bytes)
+    def _wrap(self, fn: Any, *args: Any) -> PickledCall:
+        outer = pickle_call(fn, args, {}, by_name=self.by_name)
+        return PickledCall(outer.steps, {**self.parts, **outer.parts}, self.size_bytes + outer.size_bytes)
 
 
 NO_CALL = PickledCall([b""], {}, 0)
@@ -90,10 +90,10 @@ def pickle_call(
         return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)
     parts: dict[str, Part] = {}
     steps: list[Step] = []
-    room_bytes = PAYLOAD_BYTES
-    for data in _joined(pieces, max(PART_BYTES, size_bytes // MAX_PARTS)):
-        if len(data) <= room_bytes:
-            room_bytes -= len(data)
+    budget_bytes = PAYLOAD_BYTES
+    for data in _coalesce(pieces, max(PART_BYTES, size_bytes // MAX_PARTS)):
+        if len(data) <= budget_bytes:
+            budget_bytes -= len(data)
             steps.append(data)
             continue
         part = part_of(data)
@@ -102,19 +102,19 @@ def pickle_call(
     return PickledCall(steps, parts, size_bytes, by_name)
 
 
-def _joined(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:
+def _coalesce(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:
     """Join small pieces to parts. The first and the last piece differ most often between calls, so keep them apart."""
-    joined: list[bytes] = []
+    batch: list[bytes] = []
     size_bytes = 0
-    for number, piece in enumerate(pieces):
-        is_apart = len(piece) >= part_bytes or number in (0, len(pieces) - 1)
-        if joined and (is_apart or size_bytes >= part_bytes):
-            yield b"".join(joined)
-            joined, size_bytes = [], 0
-        if is_apart:
+    for index, piece in enumerate(pieces):
+        is_separate = len(piece) >= part_bytes or index in (0, len(pieces) - 1)
+        if batch and (is_separate or size_bytes >= part_bytes):
+            yield b"".join(batch)
+            batch, size_bytes = [], 0
+        if is_separate:
             yield piece
         else:
-            joined.append(piece)
+            batch.append(piece)
             size_bytes += len(piece)
 
 
@@ -131,10 +131,10 @@ def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
     """Run a pickled call whose arguments contain `FutureValue`s."""
     fn, args, kwargs = _load(steps)
 
-    def value_of(argument: Any) -> Any:
+    def resolve(argument: Any) -> Any:
         return values[argument.number] if isinstance(argument, pickling.FutureValue) else argument
 
-    return fn(*map(value_of, args), **{name: value_of(argument) for name, argument in kwargs.items()})
+    return fn(*map(resolve, args), **{name: resolve(argument) for name, argument in kwargs.items()})
 
 
 def _load(steps: Sequence[Step]) -> Any:
@@ -147,10 +147,10 @@ def _load(steps: Sequence[Step]) -> Any:
         io.BytesIO(step) if isinstance(step, bytes) else current_context().input(step).open("rb", buffering=0)
         for step in steps
     )
-    return load(io.BufferedReader(_Joined(files)))
+    return load(io.BufferedReader(_ChainedReader(files)))
 
 
-class _Joined(io.RawIOBase):
+class _ChainedReader(io.RawIOBase):
     """Several files as one. So large values are copied only once, from the file of a blob to their place in memory."""
 
     def __init__(self, files: Iterator[io.BytesIO | io.FileIO]) -> None:
@@ -163,8 +163,8 @@ class _Joined(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         while not (count := self._file.readinto(buffer)):
             self._file.close()
-            following = next(self._files, None)
-            if following is None:
+            next_file = next(self._files, None)
+            if next_file is None:
                 return 0
-            self._file = following
+            self._file = next_file
         return count

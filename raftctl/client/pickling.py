@@ -24,7 +24,7 @@ from raftctl.client.errors import ResultUnreadable
 from raftd.scheduler.state.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import known_part
 
-MAX_NAME = 100  # characters
+MAX_NAME_CHARS = 100  # characters
 
 
 class RemoteTraceback(Exception):
@@ -44,10 +44,10 @@ def load_value(task_id: str, data: bytes) -> Any:
     Raises:
         ResultUnreadable: this process cannot unpickle it.
     """
-    return _unpickled(task_id, partial(pickle.loads, data))
+    return _unpickle(task_id, partial(pickle.loads, data))
 
 
-def _unpickled(task_id: str, load: Callable[[], Any]) -> Any:
+def _unpickle(task_id: str, load: Callable[[], Any]) -> Any:
     try:
         return load()
     except (Exception, SystemExit) as error:  # this can import modules and run code of the user's classes
@@ -81,18 +81,18 @@ def load_error(task_id: str, data: bytes) -> BaseException:
     Raises:
         ResultUnreadable: this process cannot unpickle it.
     """
-    rest = io.BytesIO(data)
-    match _unpickled(task_id, partial(pickle.load, rest)):
+    stream = io.BytesIO(data)
+    match _unpickle(task_id, partial(pickle.load, stream)):
         case (BaseException() as error, str(text)):
             # Do not use `raise ... from` or `add_note`: the class may refuse that its attributes are set.
             object.__setattr__(error, "__cause__", RemoteTraceback(text))
-            if output := rest.read().decode(errors="replace").rstrip():
+            if output := stream.read().decode(errors="replace").rstrip():
                 title = f"{task_id} printed before it failed (all of it: raftctl logs {task_id}):"
                 note = "\n    ".join((title, *output.splitlines()))
                 object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), note])
             return error
-        case found:
-            raise ResultUnreadable(f"the error of {task_id} is not an exception but a {type(found).__name__}")
+        case value:
+            raise ResultUnreadable(f"the error of {task_id} is not an exception but a {type(value).__name__}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ def function_name(fn: Callable[..., Any]) -> str:
     """Return the name of the called function, which ``raftctl`` shows as the task's name."""
     while isinstance(fn, partial):
         fn = fn.func
-    return str(getattr(fn, "__name__", type(fn).__name__))[:MAX_NAME]
+    return str(getattr(fn, "__name__", type(fn).__name__))[:MAX_NAME_CHARS]
 
 
 # --- pickling calls ---------------------------------------------------------------------------------------------------
@@ -128,11 +128,11 @@ _PAIR = b"\x86\x94."  # the end of a pickled pair, which means: make a tuple of 
 # length at the beginning of the frame stays correct.
 _TRIPLE = b"\x87\x94."
 
-_ATOMS = frozenset((int, float, complex, bool, str, bytes, type(None)))
+_ATOMIC_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
 _ABSENT = object()
 
 
-class _OtherTypeError(Exception):
+class _NotPlainError(Exception):
     """An argument is not of a built-in type."""
 
 
@@ -140,10 +140,10 @@ class _PlainPickler(pickle.Pickler):
     """Pickles only values of built-in types."""
 
     def reducer_override(self, value: object, /) -> Any:
-        raise _OtherTypeError
+        raise _NotPlainError
 
 
-class _Function(NamedTuple):
+class _PickledFunction(NamedTuple):
     """A pickled function. It stands for all functions with this code and equal contents, such as a lambda in a loop.
 
     Attributes:
@@ -170,21 +170,21 @@ class _Function(NamedTuple):
 class _FunctionCache:
     """Stores the function that was pickled last."""
 
-    last: _Function | None = None
+    last: _PickledFunction | None = None
 
 
-class _Pieces:
+class _PieceWriter:
     """The file to which a call is pickled. It keeps what is written in pieces, because some may be large."""
 
     def __init__(self) -> None:
-        self.found: list[bytes] = []
+        self.pieces: list[bytes] = []
 
     def write(self, data: Any) -> int:
         """Append a piece. It may be the memory of an array, so copy it, unless an earlier call has an equal copy."""
         if type(data) is not bytes:
             view = pickle.PickleBuffer(data).raw()
             data = bytes(view) if (part := known_part(view)) is None else part.data
-        self.found.append(data)
+        self.pieces.append(data)
         return len(data)
 
 
@@ -204,7 +204,7 @@ def dump_pieces(
     Args:
         by_name: write only names for the main program, too, because the interpreter has imported its file.
     """
-    if not by_name and type(fn) is FunctionType and (function := _pickled(fn)).contents is not None:
+    if not by_name and type(fn) is FunctionType and (function := _pickle_function(fn)).contents is not None:
         buffer = io.BytesIO()
         pickler: Any = _PlainPickler(buffer, _PROTOCOL)
         # The function and the arguments become one pickle. So the arguments can refer to objects that the function
@@ -212,17 +212,17 @@ def dump_pieces(
         pickler.memo = function.memo
         try:
             pickler.dump((args, kwargs))
-        except _OtherTypeError:
+        except _NotPlainError:
             pass
         else:
             if len(function.data) + buffer.tell() <= INLINE_BYTES:
-                return [function.data + _body(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
+                return [function.data + _strip_header(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
     return dump_value((fn, args, kwargs), by_name)
 
 
 def dump_arguments(args: tuple[Any, ...], *, by_name: bool) -> list[bytes]:
     """Return only the pickled arguments of a call, in pieces. See `dump_pieces` for `by_name`."""
-    if _ATOMS.issuperset(map(type, args)):
+    if _ATOMIC_TYPES.issuperset(map(type, args)):
         return [pickle.dumps(args, _PROTOCOL)]  # creating a pickler takes ten times as long
     return dump_value(args, by_name)
 
@@ -231,12 +231,12 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
     """Return a pickled value. Large texts and arrays in it are pieces of their own."""
     from raftd.tasks.pickles import CallPickler, NamePickler  # not at the top, because it loads cloudpickle
 
-    pieces = _Pieces()
-    (NamePickler if by_name else CallPickler)(pieces).dump(value)
-    return pieces.found
+    writer = _PieceWriter()
+    (NamePickler if by_name else CallPickler)(writer).dump(value)
+    return writer.pieces
 
 
-def _pickled(fn: FunctionType) -> _Function:
+def _pickle_function(fn: FunctionType) -> _PickledFunction:
     """Return the pickled function. If the last call had an equal function, return the pickle of that function."""
     last, module_count = _FunctionCache.last, len(sys.modules)
     if (
@@ -247,50 +247,52 @@ def _pickled(fn: FunctionType) -> _Function:
     ):
         if last.contents is None:
             return last
-        contents = tuple(_contents(fn, last.names))
+        contents = tuple(_iter_contents(fn, last.names))
         if len(contents) == len(last.contents) and all(map(is_, contents, last.contents)):
             return last
     from raftd.tasks.pickles import CallPickler, by_value_modules
 
-    names = tuple(_names(fn.__code__))
-    contents = tuple(_contents(fn, names))
+    names = tuple(_referenced_names(fn.__code__))
+    contents = tuple(_iter_contents(fn, names))
     by_value = by_value_modules()
-    function = _Function(fn.__code__, names, module_count, by_value, len(by_value), None)
+    function = _PickledFunction(fn.__code__, names, module_count, by_value, len(by_value), None)
     if all(map(_is_constant, contents)):
         buffer = io.BytesIO()
         pickler = CallPickler(buffer)
         pickler.dump(fn)
-        whole = buffer.getvalue()
-        function = function._replace(contents=contents, data=whole[:2] + _body(whole)[:-1], memo=pickler.memo)
+        data = buffer.getvalue()
+        function = function._replace(
+            contents=contents, data=data[:2] + _strip_header(data)[:-1], memo=pickler.memo
+        )
     _FunctionCache.last = function
     return function
 
 
-def _body(data: bytes) -> bytes:
+def _strip_header(data: bytes) -> bytes:
     """Return a pickle without its header: the protocol number, and the length of the first frame."""
     return data[11:] if data[2:3] == _FRAME else data[2:]
 
 
-def _names(code: CodeType) -> set[str]:
+def _referenced_names(code: CodeType) -> set[str]:
     """Return the names that this code and the functions in it look up, among them those of global variables."""
-    inner = (one for one in code.co_consts if isinstance(one, CodeType))
-    return set(code.co_names).union(*map(_names, inner))
+    nested_code = (const for const in code.co_consts if isinstance(const, CodeType))
+    return set(code.co_names).union(*map(_referenced_names, nested_code))
 
 
-def _contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
+def _iter_contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
     """Yield what cloudpickle includes in the pickle of a function, except the function's code."""
     yield from (fn.__name__, fn.__qualname__, fn.__module__, fn.__doc__, fn.__defaults__, fn.__kwdefaults__)
     yield fn.__dict__ or None
     for name in names:
         yield fn.__globals__.get(name, _ABSENT)
     for cell in fn.__closure__ or ():
-        yield _value(cell)
+        yield _cell_value(cell)
     for name, annotation in fn.__annotations__.items():
         yield name
         yield annotation
 
 
-def _value(cell: CellType) -> Any:
+def _cell_value(cell: CellType) -> Any:
     try:
         return cell.cell_contents
     except ValueError:  # the program has not assigned a value to this variable yet
@@ -309,4 +311,4 @@ def _is_constant(value: object) -> bool:
             return isinstance(value.__self__, ModuleType)
         case type():
             return value.__module__ == "builtins"
-    return value is _ABSENT or type(value) in _ATOMS
+    return value is _ABSENT or type(value) in _ATOMIC_TYPES

@@ -29,7 +29,7 @@ __all__ = [
     "validate_separators",
 ]
 
-_BY_PREFIX = (
+_PREFIXED_SYNTAX = (
     (r"\$", r".*"),  # shell: ${HOME}
     (r"%", r"[a-zA-Z]\w+"),  # curl: %{http_code}
     (r"\$ENV|->", r"\w+"),  # Perl: $ENV{HOME}
@@ -78,8 +78,12 @@ _LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: li
 
 def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
     """Return those of the `placeholders` for these names that are in one of the texts."""
-    known = placeholders(names)
-    return {one: known[one] for text in texts for one in placeholder_regex(tuple(known)).findall(text)}
+    definitions = placeholders(names)
+    return {
+        placeholder: definitions[placeholder]
+        for text in texts
+        for placeholder in placeholder_regex(tuple(definitions)).findall(text)
+    }
 
 
 def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
@@ -103,19 +107,19 @@ def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
 
 def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[int, int]]:
     """Yield the spans of brace pairs that are not on the allowlist, innermost first, and of half placeholders."""
-    opened: list[re.Match[str]] = []
+    open_braces: list[re.Match[str]] = []
     for token in re.finditer(
         r"""\\[{}]|(?<!\\)"[{}]"(?![,:}\w])|\{|\}""", text
     ):  # skips \{ and the string "{"
         if token[0] == "{":
-            opened.append(token)
-        elif token[0] == "}" and opened:
-            start, end = opened.pop().start(), token.end()
+            open_braces.append(token)
+        elif token[0] == "}" and open_braces:
+            start, end = open_braces.pop().start(), token.end()
             if not _is_other_syntax(text, start, end, names):
                 yield start, end
         elif token[0] == "}" and text[token.start() - 1].isalnum():
             yield text.rfind(" ", 0, token.start()) + 1, token.end()
-    for token in opened:
+    for token in open_braces:
         if unclosed := re.compile(r"\{[\w.#%/]+").match(text, token.start()):
             yield unclosed.span()
 
@@ -126,7 +130,7 @@ def _is_other_syntax(text: str, start: int, end: int, names: tuple[str, ...]) ->
     if prefix.endswith("$") and (variable := re.match(r"(\w+)[%#/]", content)) and variable[1] in names:
         # Parameters are not shell variables: ${f%.fq} is empty unless the script sets f.
         return bool(re.search(rf"""[\s;&('"]{variable[1]}[=\s;]""", text))
-    for before, between in _BY_PREFIX:
+    for before, between in _PREFIXED_SYNTAX:
         if re.fullmatch(between, content, re.DOTALL) and re.search(rf"(?:{before})\Z", prefix):
             return True
     if any(re.match(rf"{re.escape(name)}([,./]|:\S|: -\d+\Z)", content) for name in names if name):
@@ -139,16 +143,16 @@ def validate_separators(args: Sequence[str]) -> None:
     """Raise InvalidRequest for GNU parallel's ``:::``, unless the command runs ``parallel``."""
     if ":::" not in "".join(args):
         return
-    words: list[str] = []
+    tokens: list[str] = []
     for previous, argument in pairwise(("", *args)):
         is_script = re.fullmatch(r"-[a-z]*c", previous)  # sh -c
-        words += re.findall(r"""'[^']*'|"[^"]*"|[^\s;&|()`'"]+""", argument) if is_script else [argument]
-    for word in words:
-        if word.strip("'\"").rpartition("/")[2] in ("parallel", "env_parallel", "parset"):
+        tokens += re.findall(r"""'[^']*'|"[^"]*"|[^\s;&|()`'"]+""", argument) if is_script else [argument]
+    for token in tokens:
+        if token.strip("'\"").rpartition("/")[2] in ("parallel", "env_parallel", "parset"):
             return
-        if re.fullmatch(r"::::?\+?", word):
+        if re.fullmatch(r"::::?\+?", token):
             raise InvalidRequest(
-                f"{word} is GNU parallel syntax; the program would get it and all values as arguments",
+                f"{token} is GNU parallel syntax; the program would get it and all values as arguments",
                 f"--each NAME=A,B,C or --each-line FILE; {_LITERAL_HINT}",
             )
 
@@ -160,24 +164,24 @@ def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> No
     """
     if array is None or placeholder_regex(tuple(placeholders(array.names))).match(path):
         return
-    columns = {one.name: one.values for one in array.parameters}
+    columns = {parameter.name: parameter.values for parameter in array.parameters}
     choices = {
-        one: [MODIFIERS[part](value) for value in columns[name]]
-        for one, (name, part) in find_placeholders([path], array.names).items()
+        placeholder: [MODIFIERS[part](value) for value in columns[name]]
+        for placeholder, (name, part) in find_placeholders([path], array.names).items()
         if name in columns
     }
-    wrong = [text for texts in choices.values() for text in texts if ".." in text.split("/")]
+    unsafe_values = [text for texts in choices.values() for text in texts if ".." in text.split("/")]
     # Values can also add up to `..`, as in `{a}{b}`. Only the dots and slashes at their ends matter for that, so few
     # combinations need to be tried.
-    ends = [{re.sub(r"(?s)[^./](.*[^./])?", "x", text) for text in texts} for texts in choices.values()]
-    for combination in product(*ends):
+    shapes = [{re.sub(r"(?s)[^./](.*[^./])?", "x", text) for text in texts} for texts in choices.values()]
+    for combination in product(*shapes):
         filled = path
-        for one, text in zip(choices, combination, strict=True):
-            filled = filled.replace(one, text)
+        for placeholder, text in zip(choices, combination, strict=True):
+            filled = filled.replace(placeholder, text)
         if filled.split("/").count("..") > path.split("/").count(".."):
-            wrong.append("..")
-    if wrong:
+            unsafe_values.append("..")
+    if unsafe_values:
         raise InvalidRequest(
-            f"{option} {path}: a value would put {wrong[0][:200]!r} into the path, and so leave its directory",
+            f"{option} {path}: a value would put {unsafe_values[0][:200]!r} into the path, and so leave its directory",
             "change the value, or use only its last part, as in {/} and {name/}",
         )

@@ -56,10 +56,15 @@ _RAFT_EVENT = ProtoMapper(
     only_message=["time_us"],
 )
 
-_UNFIT = (AttributeError, KeyError, TypeError, ValueError)  # raised when a value does not fit into its field
+_ENCODING_ERRORS = (
+    AttributeError,
+    KeyError,
+    TypeError,
+    ValueError,
+)  # raised when a value does not fit into its field
 
 
-_BLOB = r"blob:([0-9a-f]{64})"
+_BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
 def encode_submission(submission: m.Submission) -> pb.Submission:
@@ -75,11 +80,11 @@ def encode_submission(submission: m.Submission) -> pb.Submission:
         raise submission_type_error(submission)
     try:
         message = _to_message(submission)
-    except _UNFIT as error:
-        raise _unfit(submission, error) from error
+    except _ENCODING_ERRORS as error:
+        raise _field_error(submission, error) from error
     for argument in submission.args:
-        if argument.startswith("blob:") and (named := re.fullmatch(_BLOB, argument)):
-            message.files[argument] = named[1]
+        if argument.startswith("blob:") and (match := re.fullmatch(_BLOB_ARGUMENT, argument)):
+            message.files[argument] = match[1]
     validate_submission(submission)
     if submission.array is not None:
         check_max_running(submission.array.max_running)
@@ -103,14 +108,14 @@ def validate_submission(submission: m.Submission) -> None:
 
 def _to_message(submission: m.Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
-    _add_needs(submission, message)
+    _add_resources(submission, message)
     if message.cron:
         message.zone = message.zone or cron.local_zone()
         next(cron.fire_times(message.cron, message.zone, m.now_ms()))  # raises InvalidRequest
     return message
 
 
-def _add_needs(submission: m.Submission, message: pb.Submission) -> None:
+def _add_resources(submission: m.Submission, message: pb.Submission) -> None:
     if submission.cpus:
         if submission.slots not in (1, submission.cpus):
             raise InvalidRequest("cpus is another name for slots, and they differ", "leave out one of them")
@@ -120,19 +125,19 @@ def _add_needs(submission: m.Submission, message: pb.Submission) -> None:
         message.needs.CopyFrom(_NEEDS.to_message(needs))
 
 
-def submission_type_error(given: object, *others: object) -> TypeError:
+def submission_type_error(value: object, *args: object) -> TypeError:
     """Return the error for a call of ``submit`` with something else, which says what to call instead.
 
     Args:
         given: the first argument.
         others: the further arguments.
     """
-    if callable(given):
-        arguments = (getattr(given, "__name__", reprlib.repr(given)), *map(reprlib.repr, others))
+    if callable(value):
+        arguments = (getattr(value, "__name__", reprlib.repr(value)), *map(reprlib.repr, args))
         return TypeError(f"submit does not call functions; try: call({', '.join(arguments)})")
-    if isinstance(given, str):
-        meant = f"Submission({given!r}{f', {reprlib.repr(others)}' if others else ''})"
-        return TypeError(f"submit needs a Submission, not the name of a kind; try: submit({meant})")
+    if isinstance(value, str):
+        example = f"Submission({value!r}{f', {reprlib.repr(args)}' if args else ''})"
+        return TypeError(f"submit needs a Submission, not the name of a kind; try: submit({example})")
     return TypeError("submit needs one Submission; try: submit(Submission('shell', ('echo', 'hello')))")
 
 
@@ -141,20 +146,20 @@ def task_count(message: pb.Submission) -> int:
     return _ARRAY.from_message(message.array).size if message.HasField("array") else 1
 
 
-def _unfit(submission: m.Submission, error: Exception) -> InvalidRequest:
+def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
     """Return an error that names the invalid field. Test each field, because protobuf's error may not name one."""
     for field in fields(submission):
         value = getattr(submission, field.name)
         try:
             _to_message(replace(m.Submission(""), **{field.name: value}))
-        except _UNFIT as found:
+        except _ENCODING_ERRORS as cause:
             text = reprlib.repr(value)
-            if isinstance(found, UnicodeError):
+            if isinstance(cause, UnicodeError):
                 return InvalidRequest(
                     f"{field.name} contains text that is not UTF-8: {text}",
                     "rename the file, or let a shell expand a pattern: raftctl run -d 'cat *.txt'",
                 )
-            return InvalidRequest(f"{field.name} cannot be {text}: {found}")
+            return InvalidRequest(f"{field.name} cannot be {text}: {cause}")
     return InvalidRequest(f"this submission cannot be sent: {error}")
 
 
@@ -167,11 +172,11 @@ def encode_graph(graph: m.Graph) -> pb.Graph:
     validate_name(graph.name)
     try:
         message = _GRAPH.to_message(graph)
-        for task, sent in zip(graph.tasks, message.tasks, strict=True):
+        for task, encoded in zip(graph.tasks, message.tasks, strict=True):
             validate_submission(task.submission)
-            _add_needs(task.submission, sent.submission)
+            _add_resources(task.submission, encoded.submission)
         return message
-    except _UNFIT:
+    except _ENCODING_ERRORS:
         for task in graph.tasks:
             encode_submission(task.submission)
         raise
@@ -186,30 +191,38 @@ def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
     """Convert the reply to one submission to an `Accepted` or an error."""
     if reply.WhichOneof("reply") == "refusal":
         return decode_refusal(reply.refusal)
-    found = reply.accepted
+    accepted = reply.accepted
     task_ids: tuple[str, ...] = ()
-    if count := found.task_count:
-        task_ids = tuple([f"t{number}" for number in range(found.first_task_id, found.first_task_id + count)])
+    if count := accepted.task_count:
+        task_ids = tuple(
+            [f"t{number}" for number in range(accepted.first_task_id, accepted.first_task_id + count)]
+        )
     revived: tuple[str, ...] = ()
-    if count := found.revived_count:
-        revived = tuple([f"t{found.first_revived_id + offset}" for offset in range(count)])
+    if count := accepted.revived_count:
+        revived = tuple([f"t{accepted.first_revived_id + offset}" for offset in range(count)])
     return m.Accepted(
-        reply.request_id, found.task_id, found.job_id, task_ids, found.duplicate, revived, found.note
+        reply.request_id,
+        accepted.task_id,
+        accepted.job_id,
+        task_ids,
+        accepted.duplicate,
+        revived,
+        accepted.note,
     )
 
 
 def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
     """Return the ids that a submission got. If it was refused, raise the error."""
-    answer = decode_reply(reply)
-    if isinstance(answer, Exception):
-        raise answer
-    return answer
+    result = decode_reply(reply)
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
-def canonical_id(ident: str, letter: str) -> str:
+def canonical_id(ident: str, prefix: str) -> str:
     """Return an id in the form that nodes use in their answers: ``t17`` for ``17`` and ``t017``."""
-    digits = ident.removeprefix(letter)
-    return f"{letter}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
+    digits = ident.removeprefix(prefix)
+    return f"{prefix}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
 
 
 def decode_refusal(message: pb.Refusal) -> RaftdError:
@@ -226,7 +239,7 @@ def decode_affected(reply: pb.Affected) -> m.Affected:
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:
     """Return how many records a purge deleted, and why it did not delete others."""
     return m.Purged(
-        message.purged_count, tuple((one.id, decode_refusal(one.refusal)) for one in message.refused)
+        message.purged_count, tuple((item.id, decode_refusal(item.refusal)) for item in message.refused)
     )
 
 
@@ -235,23 +248,23 @@ def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     return _TASK.from_message(message, read=read)
 
 
-def reject_hidden(*found: m.Task) -> None:
+def reject_hidden(*tasks: m.Task) -> None:
     """Raise `Refused` for tasks of other owners. Their results and files would look empty."""
-    for one in found:
-        if one.hidden:
+    for task in tasks:
+        if task.hidden:
             raise Refused(
-                f"{one.task_id} belongs to {one.owner or 'another owner'}, and you may use only your own tasks",
+                f"{task.task_id} belongs to {task.owner or 'another owner'}, and you may use only your own tasks",
                 "ask its owner or an operator. To list your own: raftctl task list --mine",
             )
 
 
-def reject_schedule(found: m.Task) -> None:
+def reject_schedule(task: m.Task) -> None:
     """Raise `InvalidRequest` for a schedule, because a wait for its end or its result would go on for ever."""
-    if found.schedule is not None and not found.state.terminal:
-        run = found.schedule.last_run
+    if task.schedule is not None and not task.state.terminal:
+        run = task.schedule.last_run
         raise InvalidRequest(
-            f"{found.task_id} is a schedule, which does not end and has no result",
-            f"name its last run instead: {run}" if run else f"raftctl task info {found.task_id}",
+            f"{task.task_id} is a schedule, which does not end and has no result",
+            f"name its last run instead: {run}" if run else f"raftctl task info {task.task_id}",
         )
 
 
@@ -276,9 +289,9 @@ def decode_status(message: pb.StatusResponse) -> m.Status:
             _EXECUTING.from_message(row, progress=row.progress if row.progress >= 0 else None)
             for row in message.executing
         ),
-        next_pending=tuple(decode_task(one, read) for one in message.next_pending),
-        recent=tuple(decode_task(one, read) for one in message.recent),
-        failures=tuple(decode_task(one, read) for one in message.failures),
+        next_pending=tuple(decode_task(task, read) for task in message.next_pending),
+        recent=tuple(decode_task(task, read) for task in message.recent),
+        failures=tuple(decode_task(task, read) for task in message.failures),
     )
 
 

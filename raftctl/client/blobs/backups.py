@@ -23,13 +23,13 @@ IDLE_TIMEOUT_S = 60.0
 
 
 async def write_backup(
-    router: Router, path: Path, request: admin.BackupRequest, silence_s: float, *, force: bool
+    router: Router, path: Path, request: admin.BackupRequest, idle_s: float, *, force: bool
 ) -> Checked:
     """Write a backup to a file, which appears only when it is complete, checked and durable.
 
     Args:
         path: the file.
-        silence_s: try another node if one sends nothing for this many seconds.
+        idle_s: try another node if one sends nothing for this many seconds.
         force: whether to replace a file that is not a backup of this cluster.
 
     Raises:
@@ -51,7 +51,7 @@ async def write_backup(
             path, members[0].cluster_id, "name another file, or add --force (in Python: force=True)"
         )
     with attach_filename(path), create_backup(path) as file:
-        await _receive(router, file, request, silence_s)
+        await _receive(router, file, request, idle_s)
         backup = await asyncio.to_thread(finish_backup, file)
         if backup.about.version == "0.4.0":
             await asyncio.to_thread(_check_task_records, Path(file.name))
@@ -69,16 +69,16 @@ def _check_task_records(path: Path) -> None:
         )
 
 
-async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, silence_s: float) -> None:
-    tries = Failover(router, rounds=1, prefer="follower")  # the leader has the most to do
+async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, idle_s: float) -> None:
+    failover = Failover(router, rounds=1, prefer="follower")  # the leader has the most to do
     while True:
         file.seek(0)
         file.truncate()
         try:
-            pieces = router.download(await tries.next(), lambda s: s.backups.Backup, request, silence_s)
-            async with aclosing(pieces):
-                async for piece in pieces:
-                    file.write(piece.data)
+            frames = router.download(await failover.next(), lambda s: s.backups.Backup, request, idle_s)
+            async with aclosing(frames):
+                async for frame in frames:
+                    file.write(frame.data)
             return
         except errors.Unavailable as error:
-            await tries.on_failure(error)
+            await failover.on_failure(error)

@@ -24,7 +24,7 @@ class Destination:
     Args:
         root: the directory that the user has chosen. It may contain links and ``..``.
         below: a path in `root` that was made from the record of the task.
-        values: the texts from the record that are in `below`.
+        values: the texts from the record that are in `subdir`.
         outputs: the user's patterns, if only the files that match them are wanted.
 
     Attributes:
@@ -39,13 +39,13 @@ class Destination:
         self,
         task_id: str,
         root: Path,
-        below: str = "",
+        subdir: str = "",
         values: Sequence[str] = (),
         outputs: Sequence[str] | None = None,
     ) -> None:
         self._task_id = task_id
-        self._root, self._below, self._values, self._outputs = root, below, values, outputs
-        self.directory = root / below
+        self._root, self._subdir, self._values, self._outputs = root, subdir, values, outputs
+        self.directory = root / subdir
         self.skipped: set[str] = set()
         self.missing = list(outputs or ())
         self.preserve_edits = False
@@ -57,10 +57,12 @@ class Destination:
         index = task.array_index or 0
         values = (Value("", task.task_id),) if task.array_index is None else task.values
         pattern = placeholder_regex(tuple(placeholders(tuple(value.name for value in values))))
-        first = pattern.search(into)
-        end = len(into) if first is None else into.rfind("/", 0, first.start()) + 1
-        below, *used = (from_utf8(fill(text, index, values)) for text in (into[end:], *pattern.findall(into)))
-        return cls(task.task_id, Path(into[:end]), below, used)
+        match = pattern.search(into)
+        end = len(into) if match is None else into.rfind("/", 0, match.start()) + 1
+        subdir, *substitutions = (
+            from_utf8(fill(text, index, values)) for text in (into[end:], *pattern.findall(into))
+        )
+        return cls(task.task_id, Path(into[:end]), subdir, substitutions)
 
     @classmethod
     def from_submission(
@@ -83,44 +85,44 @@ class Destination:
         Raises:
             PathRefused: the path could lead out of the user's directory.
         """
-        for text in (*self._values, self._below):  # harmless values can add up: `.{}` with `.` is `..`
-            if _leads_out(text):
+        for text in (*self._values, self._subdir):  # harmless values can add up: `.{}` with `.` is `..`
+            if _is_unsafe_path(text):
                 raise PathRefused(
                     f"the values of {self._task_id} would put {text[:200]!r} into the path of its files, "
                     "which could then leave the directory",
                     "--into with only the last part of the value, as in 'out/{/}' and 'out/{name/}'",
                 )
-        if _leads_out(name) or not (Path(name).name or name == TASK_DIR):
+        if _is_unsafe_path(name) or not (Path(name).name or name == TASK_DIR):
             raise PathRefused(
                 f"{self._task_id} has returned {name[:200]!r}, which is not a name in a directory"
             )
         if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
             self.skipped.add(name)
             return None
-        relative = Path(self._below, name)
+        relative = Path(self._subdir, name)
         for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:
-            is_typed = any(Path(one).is_relative_to(part) for one in self._outputs or ())
-            if not is_typed and os.path.islink(self._root / part):
+            is_explicit = any(Path(pattern).is_relative_to(part) for pattern in self._outputs or ())
+            if not is_explicit and os.path.islink(self._root / part):
                 raise PathRefused(
                     f"{self._task_id} would write {name[:200]!r} through the link {str(self._root / part)!r}",
                     "another directory, or remove the link",
                 )
-        self.missing = [one for one in self.missing if not is_output(name, [one])]
+        self.missing = [pattern for pattern in self.missing if not is_output(name, [pattern])]
         return self._root / relative
 
     def keep_if_edited(self, path: Path, digest: str) -> bool:
         """Return whether a local file or link exists with another digest. If so, add it to `kept`."""
         if path.is_symlink():
-            found = digest_of(os.readlink(bytes(path)))
+            local_digest = digest_of(os.readlink(bytes(path)))
         elif path.is_file():
             with path.open("rb") as file:
-                found = digest_of_file(file)
+                local_digest = digest_of_file(file)
         else:
             return False
-        if found != digest:
+        if local_digest != digest:
             self.kept.append(path)
-        return found != digest
+        return local_digest != digest
 
 
-def _leads_out(text: str) -> bool:
+def _is_unsafe_path(text: str) -> bool:
     return os.path.isabs(text) or ".." in text.split("/") or "\0" in text

@@ -54,7 +54,7 @@ __all__ = [
     "resolve_inputs",
 ]
 
-_LEFT_OUT = {".git", ".venv", "__pycache__"}
+_EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 
 
 @validate_methods()
@@ -97,7 +97,7 @@ class FileTransfers(BlobStore):
         Raises:
             InvalidRequest: the project has no lock file.
         """
-        files = await asyncio.to_thread(project_files, Path(directory))
+        files = await asyncio.to_thread(list_project_files, Path(directory))
         if not files.keys() & {"uv.lock", "requirements.txt"}:
             raise errors.InvalidRequest(
                 f"{directory} has neither uv.lock nor requirements.txt, which name the packages of a project",
@@ -107,12 +107,12 @@ class FileTransfers(BlobStore):
 
     async def _upload(self, name: str, path: Path) -> BlobRef:
         if not name.endswith("/"):
-            _refuse_join_files([path])
+            _reject_join_files([path])
             return await self._upload_file(path)
         return await self._upload_archive(await asyncio.to_thread(archive_entries, path, name), name)
 
     async def _upload_archive(self, files: Mapping[str, Path], root: str = TASK_DIR) -> BlobRef:
-        await asyncio.to_thread(_refuse_join_files, files.values())
+        await asyncio.to_thread(_reject_join_files, files.values())
         with TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
             await asyncio.to_thread(pack, files, archive, root)
@@ -154,15 +154,15 @@ class FileTransfers(BlobStore):
             if (path := destination.resolve_path(name)) and not name.endswith("/"):
                 if check is not None:
                     check(name)
-                self._clean(path.parent)
+                self._clean_directory(path.parent)
             return path
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-        keeps = destination.keep_if_edited if destination.preserve_edits else None
+        keep_local = destination.keep_if_edited if destination.preserve_edits else None
         # Archives come first, so that none replaces a file whose digest is in the record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with task_error_context(task.task_id):
-                await self._download(task, name, targets[name], prepare, keeps)
+                await self._download(task, name, targets[name], prepare, keep_local)
         return list(targets.values())
 
     async def _download(
@@ -171,10 +171,10 @@ class FileTransfers(BlobStore):
         name: str,
         target: Path,
         prepare: Callable[[str], Path | None],
-        keeps: Callable[[Path, str], bool] | None,
+        keep_local: Callable[[Path, str], bool] | None,
     ) -> None:
         ref = task.output_files[name]
-        if keeps and not name.endswith("/") and await asyncio.to_thread(keeps, target, ref.digest):
+        if keep_local and not name.endswith("/") and await asyncio.to_thread(keep_local, target, ref.digest):
             return
         await self.blob_stat(ref.digest)  # its error says why a blob is gone
         await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
@@ -186,8 +186,10 @@ class FileTransfers(BlobStore):
             with attach_filename(Path(gettempdir())):
                 await self._receive(ref, archive)
                 archive.flush()
-            prefix, title = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"
-            await asyncio.to_thread(unpack_to, archive, lambda inner: prepare(prefix + inner), title, keeps)
+            prefix, label = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"
+            await asyncio.to_thread(
+                unpack_to, archive, lambda entry: prepare(prefix + entry), label, keep_local
+            )
 
 
 @contextmanager
@@ -202,7 +204,7 @@ def task_error_context(task_id: str) -> Iterator[None]:
         ) from None
 
 
-def _refuse_join_files(paths: Iterable[Path]) -> None:
+def _reject_join_files(paths: Iterable[Path]) -> None:
     """Refuse to send a join file along. `cluster prepare` and `cluster invite` write them to the current directory."""
     for path in paths:
         if path.suffix == ".join" and path.is_file():
@@ -214,14 +216,14 @@ def _refuse_join_files(paths: Iterable[Path]) -> None:
                     )
 
 
-def project_files(directory: Path) -> dict[str, Path]:
+def list_project_files(directory: Path) -> dict[str, Path]:
     """Return the files of a project by name, without those that git ignores."""
-    listing = ("git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    argv = ("git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     try:
-        listed = subprocess.run(listing, capture_output=True, check=True).stdout
+        stdout = subprocess.run(argv, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):  # there is no git, or no repository
-        return dict(iter_files(directory, skip=lambda path: path.name in _LEFT_OUT))
-    names = filter(None, os.fsdecode(listed).split("\0"))
+        return dict(iter_files(directory, skip=lambda path: path.name in _EXCLUDED_DIRS))
+    names = filter(None, os.fsdecode(stdout).split("\0"))
     return {name: directory / name for name in names if (directory / name).is_file()}
 
 
@@ -237,30 +239,31 @@ def resolve_inputs(
         InvalidRequest: two files have the same name, there are too many, or one is for example a named pipe.
         FileNotFoundError: there is no such file.
     """
-    found: dict[str, Path] = {}
-    for index, one in _each_path(paths, array):
-        for path in _matches(one):
+    inputs: dict[str, Path] = {}
+    for index, pattern in _expand_paths(paths, array):
+        for path in _expand_glob(pattern):
             reject_special_file(path)
-            name = _name_of(path) if index is None else name_for_index(index, _name_of(path))
-            known = found.setdefault(name, path)
-            if not known.samefile(path):
+            name = _input_name(path) if index is None else name_for_index(index, _input_name(path))
+            existing = inputs.setdefault(name, path)
+            if not existing.samefile(path):
                 raise errors.InvalidRequest(
-                    f"two input files would have the name {name}: {known} and {path}",
+                    f"two input files would have the name {name}: {existing} and {path}",
                     "put them into one directory, and send the directory",
                 )
-    if len(found) > MAX_FILES:
+    if len(inputs) > MAX_FILES:
         raise errors.InvalidRequest(
-            f"{len(found)} input files are too many: the limit is {MAX_FILES}", "send their directory instead"
+            f"{len(inputs)} input files are too many: the limit is {MAX_FILES}",
+            "send their directory instead",
         )
-    return found
+    return inputs
 
 
-def _each_path(
+def _expand_paths(
     paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None
 ) -> Iterator[tuple[int | None, str]]:
     """Yield (None, path) for each path. In an array, yield (index, path) for each index if the paths differ."""
-    for given in paths:
-        path = os.fspath(given)
+    for path_like in paths:
+        path = os.fspath(path_like)
         if array is None or not has_placeholder(path, array):
             yield None, path
         else:
@@ -275,7 +278,7 @@ def glob_paths(pattern: str) -> list[str]:
     return expand_pattern(pattern, Path())
 
 
-def _matches(text: str) -> Iterator[Path]:
+def _expand_glob(text: str) -> Iterator[Path]:
     """Yield the paths that match a pattern such as ``*.csv``. If the text is not a pattern, yield it as a path."""
     if os.path.exists(text) or not glob.has_magic(text):
         yield Path(text)
@@ -286,7 +289,7 @@ def _matches(text: str) -> Iterator[Path]:
     yield from map(Path, names)
 
 
-def _name_of(path: Path) -> str:
+def _input_name(path: Path) -> str:
     name = os.path.normpath(path)
     if os.path.isabs(name) or name.startswith(".."):
         name = Path(name).resolve().name or "root"

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 RENEW_INTERVAL_S = 15.0
 """A quarter of the lowest possible ``blob_retention_ms``."""
-RENEWED_AT_ONCE = 64
+MAX_CONCURRENT_RENEWALS = 64
 
 
 class BlobKeepalive:
@@ -26,7 +26,7 @@ class BlobKeepalive:
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self.unsubmitted: dict[str, BlobRef] = {}
-        self._kept: dict[object, Sequence[BlobRef]] = {}
+        self._pinned: dict[object, Sequence[BlobRef]] = {}
         self._renewal_task: asyncio.Task[None] | None = None
 
     def keep_until_submitted(self, ref: BlobRef) -> None:
@@ -41,18 +41,18 @@ class BlobKeepalive:
 
     def keep_until_closed(self, ref: BlobRef) -> None:
         """Keep a blob until `close`."""
-        self._kept[ref.digest] = [ref]
+        self._pinned[ref.digest] = [ref]
         self._start()
 
     @contextmanager
     def keep(self, refs: Sequence[BlobRef]) -> Iterator[None]:
         """Keep blobs during the ``with`` block. They need not be stored yet."""
-        self._kept[key := object()] = refs
+        self._pinned[key := object()] = refs
         self._start()
         try:
             yield
         finally:
-            del self._kept[key]
+            del self._pinned[key]
 
     async def close(self) -> None:
         """Stop renewing."""
@@ -71,10 +71,10 @@ class BlobKeepalive:
             self._renewal_task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
-        while self.unsubmitted or self._kept:
+        while self.unsubmitted or self._pinned:
             await asyncio.sleep(RENEW_INTERVAL_S)
-            refs = iter(set(self.unsubmitted.values()).union(*self._kept.values()))
-            await asyncio.gather(*(self._renew_each(refs) for _ in range(RENEWED_AT_ONCE)))
+            refs = iter(set(self.unsubmitted.values()).union(*self._pinned.values()))
+            await asyncio.gather(*(self._renew_each(refs) for _ in range(MAX_CONCURRENT_RENEWALS)))
 
     async def _renew_each(self, refs: Iterator[BlobRef]) -> None:
         for ref in refs:

@@ -21,7 +21,7 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.tasks.files import reject_special_file
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_LOOK = "raftctl blob list"  # shows whether a change of names or blobs took effect
+_CHECK_HINT = "raftctl blob list"  # shows whether a change of names or blobs took effect
 
 
 @validate_methods()
@@ -29,15 +29,15 @@ class BlobStore:
     """The methods of `AsyncClient` for blobs.
 
     Args:
-        on_moved: called for each piece of a blob that is sent or received.
+        on_progress: called for each piece of a blob that is sent or received.
     """
 
-    def __init__(self, sender: Sender, on_moved: Callable[[], None], uploads: BlobKeepalive) -> None:
+    def __init__(self, sender: Sender, on_progress: Callable[[], None], uploads: BlobKeepalive) -> None:
         self._uploads = uploads
         self._router = sender.router
-        self._transfers = Transfers(sender.router, on_moved)
+        self._transfers = Transfers(sender.router, on_progress)
         self._timeout_s = sender.timeout_s
-        self._cleaned: set[Path] = set()
+        self._cleaned_dirs: set[Path] = set()
 
     async def blob_get(self, digest: str, *, timeout_s: float | None = None, size_bytes: int = 0) -> bytes:
         """Return the bytes of a blob, checked against its digest.
@@ -51,10 +51,10 @@ class BlobStore:
             BlobNotFound: no node has the blob.
             BlobDamaged: every copy that nodes sent is damaged.
         """
-        limit_s = self._timeout_s if timeout_s is None else timeout_s
-        received = io.BytesIO()
-        await self._transfers.get(digest, received, limit_s, size_bytes)
-        return received.getvalue()
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        buffer = io.BytesIO()
+        await self._transfers.get(digest, buffer, timeout_s, size_bytes)
+        return buffer.getvalue()
 
     async def blob_get_file(self, blob: str, path: str | Path, *, executable: bool = False) -> BlobRef:
         """Write a blob to a file, which appears only when it is complete and checked against its digest.
@@ -70,7 +70,7 @@ class BlobStore:
             OSError: the file cannot be written.
         """
         ref = (await self.blob_stat(blob)).blob
-        self._clean(Path(path).parent)
+        self._clean_directory(Path(path).parent)
         with replacing(Path(path), mode=0o777 if executable else 0o666) as file:
             await self._receive(ref, file)
         return ref
@@ -81,10 +81,10 @@ class BlobStore:
         if file.tell() != ref.size_bytes:
             raise errors.BlobDamaged(f"blob {ref.digest[:12]} has {file.tell()} bytes, not {ref.size_bytes}")
 
-    def _clean(self, directory: Path) -> None:
+    def _clean_directory(self, directory: Path) -> None:
         """Remove what killed downloads have left. Do it only once: a job can put 100,000 files into a directory."""
-        if directory not in self._cleaned:
-            self._cleaned.add(directory)
+        if directory not in self._cleaned_dirs:
+            self._cleaned_dirs.add(directory)
             remove_abandoned(directory)
 
     async def blob_put(self, data: bytes) -> BlobRef:
@@ -128,7 +128,7 @@ class BlobStore:
         request = (
             pb.StatBlobRequest(digest=blob) if _DIGEST.fullmatch(blob) else pb.StatBlobRequest(name=blob)
         )
-        return _stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
+        return _decode_stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
 
     async def blob_keep(self, digest: str) -> None:
         """Keep a blob until this client is closed, even if no task and no name refers to it.
@@ -150,15 +150,15 @@ class BlobStore:
             name_prefix: only those with a name that begins with this.
             lacking: only those that are lost, or have too few copies.
         """
-        found: list[BlobStat] = []
+        stats: list[BlobStat] = []
         request = pb.ListBlobsRequest(
             unused=unused, name_prefix=name_prefix, lacking=lacking, page_size=1000 if lacking else 0
         )
         while True:
             page = await self._router.call(lambda s: s.blobs.List, request, self._timeout_s)
-            found += map(_stat, page.blobs)
+            stats += map(_decode_stat, page.blobs)
             if not page.next_page_token:
-                return found
+                return stats
             request.page_token = page.next_page_token
 
     async def blob_name(self, digest: str, name: str) -> BlobRef:
@@ -170,8 +170,8 @@ class BlobStore:
             BlobNotFound: there is no such blob.
         """
         request = pb.NameBlobRequest(name=name, digest=digest)
-        answer = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _LOOK)
-        return BlobRef(answer.blob.digest, answer.blob.size_bytes)
+        response = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _CHECK_HINT)
+        return BlobRef(response.blob.digest, response.blob.size_bytes)
 
     async def blob_remove(self, *blobs: str) -> int:
         """Remove blobs from the cluster; return how many.
@@ -187,8 +187,10 @@ class BlobStore:
         request = pb.RemoveBlobsRequest(
             digests=digests, names=[blob for blob in blobs if blob not in digests]
         )
-        answer = await self._router.call_once(lambda s: s.blobs.Remove, request, self._timeout_s, _LOOK)
-        return answer.removed_count
+        response = await self._router.call_once(
+            lambda s: s.blobs.Remove, request, self._timeout_s, _CHECK_HINT
+        )
+        return response.removed_count
 
     async def blob_verify(self, blob: str) -> dict[str, bool]:
         """Let every node that has a blob read its copy and compare it with the digest. Damaged copies are replaced.
@@ -211,10 +213,10 @@ class BlobStore:
             try:
                 if (address := self._router.nodes.address_of(holder)) is None:
                     raise errors.NodeUnreachable(f"the address of {holder} is not known")
-                async for answer in self._router.download(
+                async for response in self._router.download(
                     address, lambda s: s.blobs.Verify, request, self._timeout_s
                 ):
-                    intact[holder] = answer.was_intact
+                    intact[holder] = response.was_intact
             except (errors.BlobNotFound, errors.Unavailable) as error:
                 failure = failure or error
         if not any(intact.values()) and not (await self.blob_stat(blob)).holders:
@@ -226,7 +228,7 @@ class BlobStore:
         return intact
 
 
-def _stat(message: pb.StatBlobResponse) -> BlobStat:
+def _decode_stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
     return BlobStat(
         blob,

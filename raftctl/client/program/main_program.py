@@ -40,9 +40,9 @@ class MainTracker:
 
     def __init__(self) -> None:
         # The number of names in ``__main__``, the recursion limit, the authkey, and ``sys.argv``.
-        self._seen: tuple[int, int, bytes, list[str]] | None = None
-        self._found = MainProgram()
-        # The functions and classes in `_found.definitions`. Do not keep other values: they can be large, and their
+        self._cache_key: tuple[int, int, bytes, list[str]] | None = None
+        self._program = MainProgram()
+        # The functions and classes in `_program.definitions`. Do not keep other values: they can be large, and their
         # memory must be freed when the program no longer needs them.
         self._code: dict[str, object] = {}
 
@@ -54,18 +54,18 @@ class MainTracker:
         for each cell.
         """
         variables = vars(sys.modules["__main__"])
-        seen = len(variables), sys.getrecursionlimit(), _authkey(), sys.argv
-        if seen != self._seen:
-            seen = (*seen[:3], [*sys.argv])  # a copy, because the program can change the list
-            found = replace(entered()[1] or self._describe(variables), authkey=seen[2])
-            if found != self._found:
-                self._found = found
-            self._seen = seen
-        return self._found
+        key = len(variables), sys.getrecursionlimit(), _authkey(), sys.argv
+        if key != self._cache_key:
+            key = (*key[:3], [*sys.argv])  # a copy, because the program can change the list
+            program = replace(entered()[1] or self._describe(variables), authkey=key[2])
+            if program != self._program:
+                self._program = program
+            self._cache_key = key
+        return self._program
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
-        definitions = self._definitions(variables)
+        definitions = self._dump_definitions(variables)
         return MainProgram(
             argv=tuple(os.fsencode(str(argument)) for argument in sys.argv),
             file=os.path.abspath(file) if file else "",
@@ -80,27 +80,29 @@ class MainTracker:
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
         )
 
-    def _definitions(self, variables: Mapping[str, Any]) -> dict[str, tuple[bytes, str]]:
+    def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, tuple[bytes, str]]:
         """Return the pickled functions, classes, modules and constants of the program, and their stamps."""
         # Not at the top, because it loads cloudpickle.
         from raftd.tasks.pickles import OF_MODULE, dump_definition
 
-        left_out = OF_MODULE.union(("__doc__",), _names_of_notebook(variables))
-        found: dict[str, tuple[bytes, str]] = {}
+        excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
+        definitions: dict[str, tuple[bytes, str]] = {}
         code: dict[str, object] = {}
-        last = self._found
+        previous = self._program
         for name, value in dict(variables).items():
-            if name in left_out:
+            if name in excluded_names:
                 continue
             is_code = isinstance(value, FunctionType | type)
-            is_known = is_code and self._code.get(name) is value
-            data = (last.definitions[name], last.stamps[name]) if is_known else dump_definition(value)
+            is_cached = is_code and self._code.get(name) is value
+            data = (
+                (previous.definitions[name], previous.stamps[name]) if is_cached else dump_definition(value)
+            )
             if data is not None:
-                found[name] = data
+                definitions[name] = data
                 if is_code:
                     code[name] = value
         self._code = code
-        return found
+        return definitions
 
 
 MAIN_TRACKER = MainTracker()
@@ -124,11 +126,11 @@ class ExecutorSetup:
         self.program = new_program_id()
         # A function that has the main file has no definitions, so the functions that it submits need the file, too.
         inherited = (entered()[1] or MainProgram()).setup.source
-        self._source = inherited or (_main_source() if imports_main else b"")
+        self._source = inherited or (_read_main_source() if imports_main else b"")
         self._initializer, self._initargs = initializer, tuple(initargs)
 
     @cached_property
-    def sent(self) -> tuple[Setup, dict[str, bytes]]:
+    def payload(self) -> tuple[Setup, dict[str, bytes]]:
         """The setup, and the blobs that it reads, by digest.
 
         The first call pickles the initializer, so it sees the same global variables as in a pool, which forks then.
@@ -141,11 +143,11 @@ class ExecutorSetup:
 
     def add_to(self, main: MainProgram) -> MainProgram:
         """Return the main program with this setup. Raises what pickling the initializer raises."""
-        main = replace(main, setup=self.sent[0])
+        main = replace(main, setup=self.payload[0])
         return replace(main, definitions={}, stamps={}) if self._source else main
 
 
-def _main_source() -> bytes:
+def _read_main_source() -> bytes:
     """Return the content of the main file; empty if there is none that ``multiprocessing`` would import."""
     main = sys.modules["__main__"]
     file = getattr(main, "__file__", "")
@@ -163,7 +165,7 @@ def _authkey() -> bytes:
     return bytes(sys.modules["multiprocessing.process"].current_process().authkey)
 
 
-def _names_of_notebook(variables: Mapping[str, Any]) -> Collection[str]:
+def _ipython_names(variables: Mapping[str, Any]) -> Collection[str]:
     """Return the names that IPython has added to the program, such as ``In`` and ``_5``."""
     shell = variables["get_ipython"]() if "get_ipython" in variables else None
     names: Collection[str] = getattr(shell, "user_ns_hidden", ())
@@ -207,15 +209,15 @@ def interpreter_options() -> tuple[str, ...]:
             implied[warning] = False  # leave out only one: the user may have set the same filter
         else:
             options.append(f"-W{warning}")
-    further = dict(sys._xoptions)  # noqa: SLF001  # documented API
+    x_options = dict(sys._xoptions)
     if flags.dev_mode:
-        further["dev"] = True
+        x_options["dev"] = True
     if flags.warn_default_encoding:
-        further["warn_default_encoding"] = True
+        x_options["warn_default_encoding"] = True
     if flags.int_max_str_digits not in (-1, sys.int_info.default_max_str_digits):
-        further["int_max_str_digits"] = str(flags.int_max_str_digits)
+        x_options["int_max_str_digits"] = str(flags.int_max_str_digits)
     # Without any locale, this mode is on, too. But Python then chooses a UTF-8 locale, which a fork can follow.
     if flags.utf8_mode and ("PYTHONUTF8" in os.environ or locale.getencoding() != "UTF-8"):
-        further["utf8"] = True
-    options += [f"-X{name}" if value is True else f"-X{name}={value}" for name, value in further.items()]
+        x_options["utf8"] = True
+    options += [f"-X{name}" if value is True else f"-X{name}={value}" for name, value in x_options.items()]
     return tuple(options)

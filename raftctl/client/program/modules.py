@@ -52,7 +52,7 @@ class ModuleTracker:
         self.reloads = 0
         self._module_count = 0
         self._version = 0
-        self._sent = (-1, "", b"")  # the last result of `modules`: (its `_version`, digest, bytes)
+        self._archive = (-1, "", b"")  # the last result of `modules`: (its `_version`, digest, bytes)
 
     def refresh(self) -> int:
         """Read modules that were imported or reloaded since the last call.
@@ -62,33 +62,35 @@ class ModuleTracker:
         This runs for each call of a function, and takes a microsecond if nothing has changed.
         """
         if len(sys.modules) != self._module_count or any(
-            _spec(sys.modules.get(name)) is not spec for name, (_, spec) in self._loaded.items()
+            _get_spec(sys.modules.get(name)) is not spec for name, (_, spec) in self._loaded.items()
         ):
             if not self._version:
-                self._follow_autoreload()
+                self._hook_autoreload()
             self._module_count = len(sys.modules)
-            self._loaded = {name: (one, _spec(one)) for name, one in own_modules(sys.modules).items()}
+            self._loaded = {
+                name: (module, _get_spec(module)) for name, module in own_modules(sys.modules).items()
+            }
             files = {_source_file(module): (module, spec) for module, spec in self._loaded.values()}
             for file, (module, spec) in files.items():
                 if file in self._specs:
-                    is_loaded_anew = self._specs[file] is not spec
+                    was_reloaded = self._specs[file] is not spec
                 else:  # `modules` may have read the file long before its import
-                    is_loaded_anew = file in self._contents and not _was_edited(module)
-                if is_loaded_anew:
-                    self._read_again(module)
+                    was_reloaded = file in self._contents and not _was_edited(module)
+                if was_reloaded:
+                    self._reread(module)
                 if file:
                     self._specs[file] = spec
                     self._read(file, module)
             self._version += 1
         return self._version
 
-    def _read_again(self, module: ModuleType) -> None:
+    def _reread(self, module: ModuleType) -> None:
         file = _source_file(module)
-        if (old := self._contents.pop(file, None)) is not None and old != self._read(file, module):
+        if (previous := self._contents.pop(file, None)) is not None and previous != self._read(file, module):
             self.reloads += 1
             self._version += 1
 
-    def _follow_autoreload(self) -> None:
+    def _hook_autoreload(self) -> None:
         """Notice when ``%autoreload`` changes functions in place. The spec stays, and IPython has no event for it."""
         if getattr(sys.modules.get("IPython"), "version_info", ()) < (9,):  # these reload whole modules
             return
@@ -103,7 +105,7 @@ class ModuleTracker:
 
         def patch_and_read(instance: object, module: ModuleType) -> object:
             if is_patched := patch(instance, module):
-                self._read_again(module)
+                self._reread(module)
             return is_patched
 
         reloader.maybe_reload_module = patch_and_read
@@ -124,10 +126,10 @@ class ModuleTracker:
         Raises:
             InvalidRequest: the modules have more than `MAX_MODULES_BYTES`.
         """
-        if self._sent[0] == self._version:  # no module was imported or reloaded since the last call
-            return self._sent[1:]
+        if self._archive[0] == self._version:  # no module was imported or reloaded since the last call
+            return self._archive[1:]
         total_bytes = sum(len(self._read(str(path))) for path in self._files.values())
-        for name, path in _module_files():
+        for name, path in _iter_module_files():
             if name in self._files:
                 continue
             total_bytes += path.stat().st_size
@@ -141,14 +143,14 @@ class ModuleTracker:
                 )
             self._files[name] = path
             self._read(str(path))
-        found = {
+        contents = {
             name: self._contents[str(path)]
             for name, path in self._files.items()
             if str(path) in self._contents
         }
-        data = encode_modules(found) if found else b""
-        self._sent = (self._version, digest_of(data) if data else "", data)
-        return self._sent[1:]
+        data = encode_modules(contents) if contents else b""
+        self._archive = (self._version, digest_of(data) if data else "", data)
+        return self._archive[1:]
 
     def _read(self, file: str, module: ModuleType | None = None) -> bytes:
         """Return what a file contained when it was first read; nothing if it cannot be read."""
@@ -165,7 +167,7 @@ class ModuleTracker:
 MODULE_TRACKER = ModuleTracker()
 
 
-def _spec(module: ModuleType | None) -> object:
+def _get_spec(module: ModuleType | None) -> object:
     """Return the spec of a module. If it is another object than before, the module was reloaded."""
     return getattr(module, "__spec__", None)
 
@@ -173,7 +175,7 @@ def _spec(module: ModuleType | None) -> object:
 def _was_edited(module: ModuleType) -> bool:
     """Return whether the cached bytecode shows that the file of a module has changed since its import (PEP 552)."""
     try:
-        header = Path(getattr(_spec(module), "cached", None) or "").read_bytes()[8:16]
+        header = Path(getattr(_get_spec(module), "cached", None) or "").read_bytes()[8:16]
         status = os.stat(_source_file(module))
     except OSError:
         return False
@@ -186,25 +188,25 @@ def _source_file(module: ModuleType) -> str:
     return os.path.abspath(file) if isinstance(file, str) and file.endswith(".py") else ""
 
 
-def _module_files() -> Iterator[tuple[str, Path]]:
+def _iter_module_files() -> Iterator[tuple[str, Path]]:
     """Yield the files of the program's own modules, with their names relative to a directory in ``sys.path``."""
     main = sys.modules["__main__"]
     # A script may have a name that cannot be imported. With `python -`, its name is "<stdin>", and there is no file.
-    if _spec(main) is None and any(map(os.path.isfile, own_places(main))):
+    if _get_spec(main) is None and any(map(os.path.isfile, own_places(main))):
         # Functions need it if they start processes with `multiprocessing`.
         yield os.path.basename(str(main.__file__)), Path(str(main.__file__)).absolute()
     modules = own_modules(sys.modules).items()
-    places = {name: own_places(module) for name, module in modules if "." not in name}
+    locations = {name: own_places(module) for name, module in modules if "." not in name}
     for directory in own_path():
         if not is_installed(os.path.abspath(directory)):
-            for name, found in _importable(directory or os.curdir):
-                places.setdefault(name, [found])
-    for name, paths in places.items():
-        for place in map(Path, map(os.path.abspath, paths)):
-            if place.is_file():
-                yield place.name, place
-            elif place.is_dir():
-                files = iter_files(place, f"{name}/", _is_excluded)
+            for name, module_path in _iter_importable(directory or os.curdir):
+                locations.setdefault(name, [module_path])
+    for name, paths in locations.items():
+        for location in map(Path, map(os.path.abspath, paths)):
+            if location.is_file():
+                yield location.name, location
+            elif location.is_dir():
+                files = iter_files(location, f"{name}/", _is_excluded)
                 yield from ((file, path) for file, path in files if path.is_file())
 
 
@@ -213,7 +215,7 @@ def _is_excluded(path: Path) -> bool:
     return path.name.startswith((".", "__pycache__")) or not os.access(path, os.R_OK)
 
 
-def _importable(directory: str) -> Iterator[tuple[str, str]]:
+def _iter_importable(directory: str) -> Iterator[tuple[str, str]]:
     """Yield the modules and packages in a directory, with their paths."""
     try:
         entries = sorted(os.scandir(directory), key=lambda entry: entry.name)

@@ -11,8 +11,8 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 _LIMITS = {
-    name: number
-    for name, number in vars(resource).items()
+    name: limit_id
+    for name, limit_id in vars(resource).items()
     # Slots use RLIMIT_RTTIME themselves.
     if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME"
 }
@@ -38,37 +38,39 @@ class ProcessLimits(NamedTuple):
 
 def process_limits() -> ProcessLimits:
     """Return the umask and the limits of this process."""
-    return ProcessLimits(_umask(), {name: resource.getrlimit(number) for name, number in _LIMITS.items()})
+    return ProcessLimits(
+        _get_umask(), {name: resource.getrlimit(limit_id) for name, limit_id in _LIMITS.items()}
+    )
 
 
-def _umask() -> int:
+def _get_umask() -> int:
     """Return the umask without changing it.
 
     ``os.umask`` returns it, too, but sets a new one. Until the old one is set again, other threads would create files
     with wrong permissions.
     """
     pid = os.getpid()
-    if (status := _status_fds.get(pid)) is not None and (umask := _umask_in(status)) is not None:
+    if (status_fd := _status_fds.get(pid)) is not None and (umask := _read_umask(status_fd)) is not None:
         return umask
     with suppress(FileNotFoundError):
         # Do not close the earlier descriptor: the program has closed it, and its number may belong to another file now.
-        status = os.open(_STATUS, os.O_RDONLY)
-        if (umask := _umask_in(status)) is not None:
-            _status_fds[pid] = status
+        status_fd = os.open(_STATUS, os.O_RDONLY)
+        if (umask := _read_umask(status_fd)) is not None:
+            _status_fds[pid] = status_fd
             return umask
-        os.close(status)
+        os.close(status_fd)
     with TemporaryDirectory(prefix="raftctl-") as directory:
-        new = os.open(Path(directory, "file"), os.O_CREAT | os.O_WRONLY, 0o777)
+        fd = os.open(Path(directory, "file"), os.O_CREAT | os.O_WRONLY, 0o777)
         try:
-            return 0o777 & ~os.fstat(new).st_mode
+            return 0o777 & ~os.fstat(fd).st_mode
         finally:
-            os.close(new)
+            os.close(fd)
 
 
-def _umask_in(status: int) -> int | None:
+def _read_umask(status_fd: int) -> int | None:
     """Return the umask in an open file; None if it has none, or was closed."""
     try:
-        found = _UMASK.search(os.pread(status, 4096, 0))
+        match = _UMASK.search(os.pread(status_fd, 4096, 0))
     except OSError:
         return None
-    return None if found is None else int(found[1], 8)
+    return None if match is None else int(match[1], 8)

@@ -4,7 +4,7 @@
 
 On a local cluster, programs (``shell``) and functions (``python``) get all of them, with the umask and the resource
 limits. Other machines have other programs and directories, so tasks there get less: some environment variables
-(`SENT`), the directory if it is on a network file system, and the own modules of a Python program. Tasks of other kinds
+(`FORWARDED_VARIABLES`), the directory if it is on a network file system, and the own modules of a Python program. Tasks of other kinds
 only get the variables in `Submission.env`. On all clusters, functions see the main program (`main_program`).
 """
 
@@ -43,7 +43,7 @@ from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Tasks must not inherit these variables from this program, because the node gives each task its own values."""
 
-SENT = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHONHASHSEED")
+FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHONHASHSEED")
 """The environment variables that tasks on other machines get.
 
 Variables such as PATH and HOME describe this machine, and others may contain passwords.
@@ -55,7 +55,7 @@ PROGRAM_KINDS = ("shell", "python")
 PRIVATE = "private"
 """The value of ``cwd`` for tasks that run in a private directory, which is deleted afterwards."""
 
-_REMEMBERED = 16  # for this many different `_Options`, a client remembers what it has sent
+_CACHE_SIZE = 16  # for this many different `_Options`, a client remembers what it has sent
 
 _NETWORK_FILE_SYSTEMS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "afs", "beegfs", "ceph", "fuse.ceph", "fuse.glusterfs", "gpfs", "lustre")
@@ -111,7 +111,7 @@ class _Options(Record):
         kind: the kind of the task.
         cwd: the working directory of the task, or `PRIVATE`. If this is empty, it is the directory of this process, if
             the node has it.
-        inherit_env: names and patterns of environment variables that tasks on other machines get, besides `SENT`.
+        inherit_env: names and patterns of environment variables that tasks on other machines get, besides `FORWARDED_VARIABLES`.
         env: further variables, as pairs of name and value. They replace those of this process.
         send_modules: whether functions on other machines get the modules of this program.
         further_env: if several tasks are submitted together and have different variables: the `env` of each.
@@ -130,7 +130,7 @@ class _Options(Record):
 _DEFAULTS = _Options()
 
 
-def _option(name: str, value: Any) -> Any:
+def _normalize_option(name: str, value: Any) -> Any:
     """Convert a value from the user to the type of this field of `_Options`.
 
     The user may give a path for ``cwd``, a single text for ``inherit_env``, and a mapping for ``env``.
@@ -144,11 +144,11 @@ def _option(name: str, value: Any) -> Any:
         case "inherit_env":
             return (value,) if isinstance(value, str) else tuple(value)
         case "env":
-            return tuple(_variable(*pair) for pair in value.items())
+            return tuple(_encode_variable(*pair) for pair in value.items())
     return value
 
 
-def _variable(name: Any, value: Any) -> tuple[str, bytes]:
+def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
     """Return an environment variable with its encoded value. Errors do not show the value, because it may be secret."""
     if not isinstance(name, str) or not isinstance(value, str):
         raise InvalidRequest(f"env cannot be sent: the name and the value of {name!r} must be strings")
@@ -159,7 +159,7 @@ def _variable(name: Any, value: Any) -> tuple[str, bytes]:
     return name, os.fsencode(value)
 
 
-def _options_of(submission: Submission) -> _Options:
+def _extract_options(submission: Submission) -> _Options:
     """Return the options in a submission. Raises InvalidRequest if they have no effect for this task."""
     kind, cwd = submission.kind, submission.cwd
     if kind not in PROGRAM_KINDS and (cwd or submission.inherit_env):
@@ -167,23 +167,25 @@ def _options_of(submission: Submission) -> _Options:
             f"{kind} tasks do not get the directory or the environment of their submitter",
             "leave out --cwd and --inherit-env (in Python: cwd and inherit_env)",
         )
-    if cwd not in ("", PRIVATE) and _has_own_directory(submission):
+    if cwd not in ("", PRIVATE) and _needs_private_directory(submission):
         raise InvalidRequest(
             f"a task with input or output files runs in its own directory, not in {cwd}",
             "leave out --cwd (in Python: cwd)",
         )
-    values = {name: _option(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
+    values = {
+        name: _normalize_option(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")
+    }
     return _Options(kind, **values)
 
 
-def _has_surroundings(submission: Submission) -> bool:
+def _needs_runtime_env(submission: Submission) -> bool:
     """Return whether a task needs a blob with a directory or environment variables."""
     return submission.kind in PROGRAM_KINDS or bool(
         submission.env or submission.cwd or submission.inherit_env
     )
 
 
-def _has_own_directory(submission: Submission) -> bool:
+def _needs_private_directory(submission: Submission) -> bool:
     """Return whether the files of a task make it run in a new directory, on every node."""
     files = submission.files
     return (
@@ -195,13 +197,15 @@ def _has_own_directory(submission: Submission) -> bool:
 
 def runtime_env_digest(submission: Submission, directory: str) -> str:
     """Return the `Task.surroundings_digest` for a submission that is sent with this working directory."""
-    directory = "" if _has_own_directory(submission) else directory and os.path.realpath(directory)
-    env = sorted(one for one in submission.env.items() if one[0] != SHELL_VARIABLE)  # the shell is inherited
+    directory = "" if _needs_private_directory(submission) else directory and os.path.realpath(directory)
+    env = sorted(
+        item for item in submission.env.items() if item[0] != SHELL_VARIABLE
+    )  # the shell is inherited
     salt = submission.name
-    return ":".join(digest_of(ascii((salt, one)).encode())[:16] if one else "" for one in (directory, env))
+    return ":".join(digest_of(ascii((salt, item)).encode())[:16] if item else "" for item in (directory, env))
 
 
-def _environment(inherit: Sequence[str], *, everything: bool) -> dict[bytes, bytes]:
+def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[bytes, bytes]:
     """Return the environment variables of this process that its tasks get.
 
     Args:
@@ -210,7 +214,7 @@ def _environment(inherit: Sequence[str], *, everything: bool) -> dict[bytes, byt
     """
     names = [name for name in os.environ if not name.startswith("RAFTD_") and name not in _CREDENTIALS]
     check_inherited(inherit, names)
-    patterns = ("*",) if everything else (*SENT, *inherit)
+    patterns = ("*",) if inherit_all else (*FORWARDED_VARIABLES, *inherit)
     return {
         os.fsencode(name): os.environb[os.fsencode(name)]
         for name in names
@@ -243,10 +247,10 @@ def file_system_type(mounts: Iterable[str], device: int) -> str:
     Args:
         mounts: the lines of ``/proc/self/mountinfo``.
     """
-    number = f"{os.major(device)}:{os.minor(device)}"
+    device_id = f"{os.major(device)}:{os.minor(device)}"
     for mount in mounts:
-        place, _, source = mount.partition(" - ")
-        if place.split()[2] == number:
+        fields, _, source = mount.partition(" - ")
+        if fields.split()[2] == device_id:
             return source.split()[0]
     return ""
 
@@ -275,14 +279,14 @@ class RuntimeEnv:
         options: what the user has chosen. The default is for calls of functions.
     """
 
-    def __init__(self, state: Path | None, cluster: str, options: _Options = _DEFAULTS) -> None:
-        self._state = state
-        self.is_local = state is not None
+    def __init__(self, state_dir: Path | None, cluster: str, options: _Options = _DEFAULTS) -> None:
+        self._state_dir = state_dir
+        self.is_local = state_dir is not None
         self._cluster = cluster
         self._options = options
-        self._seen: tuple[object, ...] | None = None
-        self._sent = PackedEnv()
-        self._of_submissions: dict[_Options, RuntimeEnv] = {}
+        self._cache_key: tuple[object, ...] | None = None
+        self._packed = PackedEnv()
+        self._variants: dict[_Options, RuntimeEnv] = {}
 
     @property
     def is_private(self) -> bool:
@@ -295,10 +299,10 @@ class RuntimeEnv:
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
         """
-        changes = {name: _option(name, value) for name, value in changes.items()}
-        changed = RuntimeEnv(self._state, self._cluster, replace(self._options, **changes))
-        changed._add_directory(Surroundings())  # raises InvalidRequest if the directory does not exist
-        return changed
+        changes = {name: _normalize_option(name, value) for name, value in changes.items()}
+        variant = RuntimeEnv(self._state_dir, self._cluster, replace(self._options, **changes))
+        variant._add_directory(Surroundings())  # raises InvalidRequest if the directory does not exist
+        return variant
 
     def add_to_all(
         self, messages: Mapping[int, pb.Submission], submissions: Sequence[Submission]
@@ -312,38 +316,38 @@ class RuntimeEnv:
             The blobs to store before you send the messages, and the errors of invalid submissions by position.
         """
         blobs: dict[str, bytes] = {}
-        failed: dict[int, InvalidRequest] = {}
+        errors: dict[int, InvalidRequest] = {}
         groups: dict[_Options, dict[int, _Variables]] = {}
         for position, message in messages.items():
-            if not _has_surroundings(submission := submissions[position]):
+            if not _needs_runtime_env(submission := submissions[position]):
                 message.program = current_program_id()
                 continue
             try:
-                options = _options_of(submission)
+                options = _extract_options(submission)
             except InvalidRequest as error:
-                failed[position] = error
+                errors[position] = error
             else:
                 groups.setdefault(replace(options, env=()), {})[position] = options.env
         for common, members in groups.items():
-            numbers = {env: number for number, env in enumerate(dict.fromkeys(members.values()))}
-            if len(numbers) == 1:
-                options = replace(common, env=next(iter(numbers)))
+            indexes = {env: index for index, env in enumerate(dict.fromkeys(members.values()))}
+            if len(indexes) == 1:
+                options = replace(common, env=next(iter(indexes)))
             else:
-                options = replace(common, further_env=tuple(numbers))
+                options = replace(common, further_env=tuple(indexes))
             try:
-                sent = self._of(options).pack()
+                packed = self._get_variant(options).pack()
             except InvalidRequest as error:
-                failed.update(dict.fromkeys(members, error))
+                errors.update(dict.fromkeys(members, error))
                 continue
-            blobs.update(sent.blobs)
+            blobs.update(packed.blobs)
             for position, env in members.items():
-                sent.add_to(messages[position])
+                packed.add_to(messages[position])
                 if common.kind == "shell" and (submission := submissions[position]).name:
-                    messages[position].surroundings_digest = runtime_env_digest(submission, sent.directory)
+                    messages[position].surroundings_digest = runtime_env_digest(submission, packed.directory)
                 if options.further_env:
                     messages[position].env.update({name: "" for name, _ in env})
-                    messages[position].env[SURROUNDINGS_VARIABLE] += f":{numbers[env]}"
-        return blobs, failed
+                    messages[position].env[SURROUNDINGS_VARIABLE] += f":{indexes[env]}"
+        return blobs, errors
 
     def resolve_cwd(self, submission: Submission) -> str:
         """Return the directory in which a task will run, if the node has it; empty if it will run in a private one.
@@ -351,8 +355,8 @@ class RuntimeEnv:
         Raises:
             InvalidRequest: see `add_to_all`.
         """
-        found = self._of(_options_of(submission)).capture()
-        return "" if _has_own_directory(submission) else found.cwd
+        spec = self._get_variant(_extract_options(submission))._capture()
+        return "" if _needs_private_directory(submission) else spec.cwd
 
     def shared_root(self, directory: str) -> str:
         """Return below which path this process sees the files of a task in this directory; empty if it sees none."""
@@ -360,14 +364,14 @@ class RuntimeEnv:
             return "/"
         return directory if directory and _is_shared(os.stat(directory).st_dev) else ""
 
-    def _of(self, options: _Options) -> RuntimeEnv:
-        found = self._of_submissions.get(options)
-        if found is None:
-            if len(self._of_submissions) >= _REMEMBERED:
-                self._of_submissions.clear()
-            found = RuntimeEnv(self._state, self._cluster, options)
-            self._of_submissions[options] = found
-        return found
+    def _get_variant(self, options: _Options) -> RuntimeEnv:
+        variant = self._variants.get(options)
+        if variant is None:
+            if len(self._variants) >= _CACHE_SIZE:
+                self._variants.clear()
+            variant = RuntimeEnv(self._state_dir, self._cluster, options)
+            self._variants[options] = variant
+        return variant
 
     def pack(self) -> PackedEnv:
         """Return what a submission must contain now. If nothing has changed, return the same object.
@@ -396,43 +400,43 @@ class RuntimeEnv:
         # This runs for each call. Copying the private dictionary of os.environ takes 1 microsecond; os.environ.copy()
         # takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
-        limits = process_limits() if self._state is not None and options.kind in PROGRAM_KINDS else None
+        limits = process_limits() if self._state_dir is not None and options.kind in PROGRAM_KINDS else None
         main = MAIN_TRACKER.refresh() if is_function else None
-        seen = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
-        if seen != self._seen:
-            found = self.capture()
-            found.main = options.setup.add_to(main) if main and options.setup else main
+        cache_key = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
+        if cache_key != self._cache_key:
+            spec = self._capture()
+            spec.main = options.setup.add_to(main) if main and options.setup else main
             if limits is not None:
-                found.umask, found.limits = limits
+                spec.umask, spec.limits = limits
             modules = b""
-            if is_function and self._state is not None:
-                found.path = tuple(os.path.abspath(entry) for entry in sys.path)
-                found.sources = MODULE_TRACKER.sources()
+            if is_function and self._state_dir is not None:
+                spec.path = tuple(os.path.abspath(entry) for entry in sys.path)
+                spec.sources = MODULE_TRACKER.sources()
             elif is_function and options.send_modules:
-                found.modules, modules = MODULE_TRACKER.modules()
+                spec.modules, modules = MODULE_TRACKER.modules()
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
                 from raftd.tasks import package_versions  # not at the top: importlib.metadata loads slowly
 
-                found.packages = package_versions.imported()
-            self._sent = self._with_setup(self._stored(found, modules), found)
-            # Set `_seen` last. If it were set before one of the steps above fails, the next call would find no change
+                spec.packages = package_versions.imported()
+            self._packed = self._with_setup(self._encode(spec, modules), spec)
+            # Set `_cache_key` last. If it were set before one of the steps above fails, the next call would find no change
             # and return old values.
-            self._seen = seen
-        return self._sent
+            self._cache_key = cache_key
+        return self._packed
 
-    def _with_setup(self, sent: PackedEnv, found: Surroundings) -> PackedEnv:
+    def _with_setup(self, packed: PackedEnv, spec: Surroundings) -> PackedEnv:
         """Add what the setup of an executor needs. A function passes its own setup on to those that it submits."""
-        if found.main is not None:
-            files = {PINNED_PREFIX + digest: digest for digest in found.main.setup.blobs}
-            sent = replace(sent, files={**sent.files, **files}, by_name=bool(found.main.setup.source))
-        if (own := self._options.setup) is not None:
-            sent = replace(sent, blobs={**sent.blobs, **own.sent[1]}, program=own.program)
-        return sent
+        if spec.main is not None:
+            files = {PINNED_PREFIX + digest: digest for digest in spec.main.setup.blobs}
+            packed = replace(packed, files={**packed.files, **files}, by_name=bool(spec.main.setup.source))
+        if (setup := self._options.setup) is not None:
+            packed = replace(packed, blobs={**packed.blobs, **setup.payload[1]}, program=setup.program)
+        return packed
 
-    def _stored(self, found: Surroundings, modules: bytes) -> PackedEnv:
-        """Return what a submission must contain. ``modules`` is the blob whose digest is in ``found.modules``."""
+    def _encode(self, spec: Surroundings, modules: bytes) -> PackedEnv:
+        """Return what a submission must contain. ``modules`` is the blob whose digest is in ``spec.modules``."""
         names = {name: "" for name, _ in self._options.env}
-        if self._options.kind != "python" and found == Surroundings(with_node_env=True):
+        if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
             return PackedEnv()  # there is nothing to send
         # A function passes its own value on to the functions that it submits.
         reloads = os.environ.get(RELOADS_VARIABLE, "") + (
@@ -440,32 +444,34 @@ class RuntimeEnv:
         )
         if reloads and self._options.kind == "python":
             names[RELOADS_VARIABLE] = reloads
-        key, blob = encrypt(found)
+        key, blob = encrypt(spec)
         files = {SURROUNDINGS: digest_of(blob)}
         blobs = {files[SURROUNDINGS]: blob}
         if modules:
-            files[f"blob:{found.modules}"] = found.modules
-            blobs[found.modules] = modules
-        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=found.cwd)
+            files[f"blob:{spec.modules}"] = spec.modules
+            blobs[spec.modules] = modules
+        return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=spec.cwd)
 
-    def capture(self) -> Surroundings:
+    def _capture(self) -> Surroundings:
         """Return the directory and the environment for the tasks, without modules."""
         options = self._options
-        own, *further = (
+        overrides, *task_envs = (
             {name.encode(): value for name, value in env} for env in (options.env, *options.further_env)
         )
         if options.kind not in PROGRAM_KINDS:
-            return Surroundings(env=own, with_node_env=True, further_env=tuple(further))
-        env = _environment(options.inherit_env, everything=self.is_local)
+            return Surroundings(env=overrides, with_node_env=True, further_env=tuple(task_envs))
+        env = _inherited_variables(options.inherit_env, inherit_all=self.is_local)
         if self.is_local and self._cluster:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
-        found = Surroundings(env=env | own, with_node_env=not self.is_local, further_env=tuple(further))
-        self._add_directory(found)
-        if self.is_local or found.cwd:
-            found.encoding = sys.getfilesystemencoding()
-        return found
+        spec = Surroundings(
+            env=env | overrides, with_node_env=not self.is_local, further_env=tuple(task_envs)
+        )
+        self._add_directory(spec)
+        if self.is_local or spec.cwd:
+            spec.encoding = sys.getfilesystemencoding()
+        return spec
 
-    def _add_directory(self, found: Surroundings) -> None:
+    def _add_directory(self, spec: Surroundings) -> None:
         cwd = self._options.cwd
         if cwd == PRIVATE:
             return
@@ -475,7 +481,7 @@ class RuntimeEnv:
         except OSError as error:
             if cwd:
                 raise InvalidRequest(f"{cwd}: {error.strerror}") from None
-            if self._state is None:
+            if self._state_dir is None:
                 return  # tasks on other machines run in an empty directory anyway
             raise InvalidRequest(
                 f"the current directory {_deleted_directory()} was deleted",
@@ -483,9 +489,11 @@ class RuntimeEnv:
             ) from None
         if self.is_local or cwd or _is_shared(status.st_dev):
             # A task may submit others from its own directory, which the node deletes when that task ends.
-            is_kept = self._state is not None and not directory.is_relative_to(self._state.resolve())
-            found.cwd, found.cwd_required = str(directory), bool(cwd) or is_kept
+            is_persistent = self._state_dir is not None and not directory.is_relative_to(
+                self._state_dir.resolve()
+            )
+            spec.cwd, spec.cwd_required = str(directory), bool(cwd) or is_persistent
             # A node compares the inode to check that its directory with this path is the same one. But if the user has
             # chosen the directory, a task may run in another machine's directory with this path. So do not send the
             # inode.
-            found.cwd_inode = status.st_ino if self.is_local or not cwd else 0
+            spec.cwd_inode = status.st_ino if self.is_local or not cwd else 0

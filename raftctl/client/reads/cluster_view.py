@@ -79,15 +79,15 @@ class ClusterView(Record):
             "lost": self.status.lost_blobs,
             "with too few copies": self.status.blobs_with_too_few_copies,
         }
-        return ", ".join(f"{pluralize(count, 'blob')} {what}" for what, count in counts.items() if count)
+        return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:
         """The members whose states differed from the leader's in the last comparison, with what to do about each."""
         leader = probe.find_leader(self.infos.values())
-        return {} if leader is None else {name: self._different(name) for name in leader.other_states}
+        return {} if leader is None else {name: self._divergence_error(name) for name in leader.other_states}
 
-    def _different(self, name: str) -> errors.RaftdError:
+    def _divergence_error(self, name: str) -> errors.RaftdError:
         if name in self.infos:  # it would have ended if its state had differed from that of a majority
             return errors.RaftdError(
                 f"the states of {name} and the leader differ, and no majority agrees",
@@ -102,11 +102,11 @@ class ClusterView(Record):
     def old_versions(self) -> Mapping[str, str]:
         """The version of each node that has an older one than another node, by name."""
         versions = {name: info.version for name, info in self.infos.items()}
-        newest = max(versions.values(), key=_release, default="")
+        newest = max(versions.values(), key=_parse_version, default="")
         return {name: version for name, version in versions.items() if version != newest}
 
 
-def _release(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", version))
 
 
@@ -123,49 +123,49 @@ async def view_cluster(
         NodeUnreachable: no node answers at all.
     """
     request = None if stale else pb.StatusRequest(recent_count=recent_count)
-    answers = probe.ClusterProbe(router, min(timeout_s, timeouts.CLUSTER_PROBE_S))
+    prober = probe.ClusterProbe(router, min(timeout_s, timeouts.CLUSTER_PROBE_S))
 
-    async def lacks() -> str:
-        await answers.ask(router.nodes.addresses, request, timeout_s)
-        if all(info.role == "worker" for info in answers.infos.values()):
-            await answers.query_reported_leader(
+    async def poll_leader() -> str:
+        await prober.query(router.nodes.addresses, request, timeout_s)
+        if all(info.role == "worker" for info in prober.infos.values()):
+            await prober.query_reported_leader(
                 request, timeout_s
             )  # a task on a worker knows only its own node
-        return "" if answers.status is not None or stale or not answers.infos else "no node leads"
+        return "" if prober.status is not None or stale or not prober.infos else "no node leads"
 
     with contextlib.suppress(errors.WaitTimedOut):
-        await Poller(min(timeout_s, leader_timeout_s)).until(lacks)
-    chosen, problem = answers.status, None
-    if chosen is None:
-        chosen = select_stale_status(await answers.stale_statuses(recent_count), answers.infos)
-        if chosen is None:
+        await Poller(min(timeout_s, leader_timeout_s)).until(poll_leader)
+    status, problem = prober.status, None
+    if status is None:
+        status = select_stale_status(await prober.fetch_stale_statuses(recent_count), prober.infos)
+        if status is None:
             raise unreachable_error(router)
-        problem = None if stale else answers.problem or _no_leader(chosen.quorum)
-    router.nodes.learn_from(chosen)
-    await answers.query_new()
+        problem = None if stale else prober.problem or _no_leader_error(status.quorum)
+    router.nodes.learn_from(status)
+    await prober.query_new()
     # Ask the workers, too. They are not in the address book: they would get requests that only members can answer.
-    await answers.ask_workers(
-        [row.name for row in chosen.nodes if row.role == "worker" and row.health == "up"]
+    await prober.query_workers(
+        [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
     )
-    absent = {name: why for name, why in answers.absent.items() if name not in answers.infos}
-    in_pools = {row.name for row in chosen.nodes if row.is_in_pool}
-    silent = tuple(name for name in answers.unreachable_names() if name not in in_pools)
-    if answers.status is not None:
+    absent = {name: reason for name, reason in prober.absent.items() if name not in prober.infos}
+    pool_workers = {row.name for row in status.nodes if row.is_in_pool}
+    unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
+    if prober.status is not None:
         # An old join file also names members that were replaced. The leader does not list them any more.
-        known = {*router.nodes.addresses, *(row.name for row in chosen.nodes if not row.is_removed)}
-        silent = tuple(name for name in silent if name in known)
+        current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
+        unreachable = tuple(name for name in unreachable if name in current_nodes)
     return ClusterView(
-        _without_absent(_with_infos(chosen, answers.infos), absent),
-        answers.infos,
-        silent,
+        _discount_absent(_merge_infos(status, prober.infos), absent),
+        prober.infos,
+        unreachable,
         problem,
-        tuple(sorted(answers.cuts)),
+        tuple(sorted(prober.cuts)),
         absent,
-        answers.clocks_ahead_ms,
+        prober.clocks_ahead_ms,
     )
 
 
-def _no_leader(quorum: Quorum) -> errors.RaftdError:
+def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
     """Return the error that explains why no leader has answered."""
     if quorum.up <= quorum.voters // 2:
         return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters are up")
@@ -180,11 +180,11 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
     if not groups:
         return None
 
-    def applied(status: Status) -> tuple[int, int]:
+    def log_position(status: Status) -> tuple[int, int]:
         return status.read.term, status.read.applied_index
 
-    group = max(groups.values(), key=lambda group: (len(group), max(map(applied, group))))
-    best = max(group, key=applied)
+    group = max(groups.values(), key=lambda group: (len(group), max(map(log_position, group))))
+    best = max(group, key=log_position)
     leader = best.leader if best.leader in infos else None  # ignore a leader that does not answer
     voters = [node for node in best.nodes if node.role == "voter"]
     up = sum(1 for node in voters if node.name in infos)
@@ -196,10 +196,10 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
     )
 
 
-def _with_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
+def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
     """Add the information that only each node itself has: its pid and its Raft role."""
 
-    def row(node: NodeRow) -> NodeRow:
+    def merge(node: NodeRow) -> NodeRow:
         info = infos.get(node.name)
         if info is None:
             return replace(node, pid=None, raft_role="unknown")
@@ -210,15 +210,17 @@ def _with_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
             role = "leader"
         return replace(node, pid=info.pid or None, raft_role=role, incarnation=info.incarnation)
 
-    return replace(status, nodes=tuple(row(node) for node in status.nodes))
+    return replace(status, nodes=tuple(merge(node) for node in status.nodes))
 
 
-def _without_absent(status: Status, absent: Mapping[str, str]) -> Status:
+def _discount_absent(status: Status, absent: Mapping[str, str]) -> Status:
     """Do not count voters as up if their processes are down or paused. The leader notices this only later."""
-    gone = sum(1 for node in status.nodes if node.role == "voter" and node.reachable and node.name in absent)
-    if status.read.stale or not gone:
+    absent_count = sum(
+        1 for node in status.nodes if node.role == "voter" and node.reachable and node.name in absent
+    )
+    if status.read.stale or not absent_count:
         return status
-    voters, up = status.quorum.voters, status.quorum.up - gone
+    voters, up = status.quorum.voters, status.quorum.up - absent_count
     return replace(status, quorum=Quorum(voters, up, status.quorum.ok and up > voters // 2))
 
 

@@ -24,7 +24,7 @@ class FollowerReads:
 
     def __init__(self, router: Router) -> None:
         self._router = router
-        self._cut_off: Counter[str] = Counter()
+        self._leaderless: Counter[str] = Counter()
         """How often each node has known no leader, by address. Such a node answers, but its state gets old."""
 
     def absent(self) -> Mapping[str, str]:
@@ -54,8 +54,8 @@ class FollowerReads:
         request = pb.ListJobsRequest(
             unfinished=unfinished, newest_first=True, page_size=count, options=pb.ReadOptions(stale=True)
         )
-        answer = await self.call(lambda stubs: stubs.scheduler.ListJobs, request)
-        return tuple(wire.decode_job(message, answer.read) for message in answer.jobs)
+        response = await self.call(lambda stubs: stubs.scheduler.ListJobs, request)
+        return tuple(wire.decode_job(message, response.read) for message in response.jobs)
 
     async def watch(self, from_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield all changes from a log index on. If the node is lost, continue with another one.
@@ -64,18 +64,20 @@ class FollowerReads:
             RaftdError: a node has refused the request, and others would refuse it too.
         """
         next_index = from_index
-        tries = Failover(self._router, prefer="follower", avoid=self._cut_off)
+        failover = Failover(self._router, prefer="follower", avoid=self._leaderless)
         while True:
             try:
-                async with contextlib.aclosing(self._batches(await tries.next(), next_index)) as batches:
+                async with contextlib.aclosing(
+                    self._stream_batches(await failover.next(), next_index)
+                ) as batches:
                     async for batch in batches:
                         next_index = max(next_index, batch.next_index)
-                        tries.progress(next_index)
+                        failover.progress(next_index)
                         yield batch
             except errors.Unavailable as error:
-                await tries.on_failure(error)
+                await failover.on_failure(error)
 
-    async def _batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream_batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield what one node sends.
 
         Raises:
@@ -91,28 +93,28 @@ class FollowerReads:
                         leader = change.node if change.change == "leader" else leader
                     yield wire.decode_watch_batch(response)
                 elif leader == "":
-                    self._cut_off[address] += 1
+                    self._leaderless[address] += 1
                     raise errors.NoLeader(f"{name} knows no leader")
                 else:
-                    await self._router.reach(
-                        address, timeouts.STREAM_IDLE_S, trusted_s=timeouts.STREAM_IDLE_S
+                    await self._router.ensure_reachable(
+                        address, timeouts.STREAM_IDLE_S, ttl_s=timeouts.STREAM_IDLE_S
                     )
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
-    async def call(self, pick: UnaryRpc[Req, Res], request: Req) -> Res:
+    async def call(self, rpc: UnaryRpc[Req, Res], request: Req) -> Res:
         """Send a request for a stale read. Raises NodeUnreachable if no node answers."""
         # The caller shows the error and asks again, so give up early.
-        tries = Failover(
-            self._router, 2 * timeouts.INITIAL_RPC_S, rounds=3, prefer="follower", avoid=self._cut_off
+        failover = Failover(
+            self._router, 2 * timeouts.INITIAL_RPC_S, rounds=3, prefer="follower", avoid=self._leaderless
         )
         try:
             while True:
                 try:
-                    address = await tries.next()
+                    address = await failover.next()
                     return await self._router.call_node(
-                        address, pick, request, min(tries.remaining_s, tries.rpc_s)
+                        address, rpc, request, min(failover.remaining_s, failover.rpc_s)
                     )
                 except errors.Unavailable as error:
-                    await tries.on_failure(error)
+                    await failover.on_failure(error)
         except errors.NodeUnreachable as error:
             raise diagnosis.unreachable_error(self._router) from error

@@ -102,26 +102,26 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
     Raises:
         RaftdError: no node has sent more of the list for `timeout_s` seconds.
     """
-    tries = Failover(router, timeout_s, prefer="follower")
+    failover = Failover(router, timeout_s, prefer="follower")
     while True:
         try:
-            return await _receive(router, await tries.next(), tries)
+            return await _receive(router, await failover.next(), failover)
         except errors.Unavailable as error:
-            await tries.on_failure(error)
+            await failover.on_failure(error)
 
 
-async def _receive(router: Router, address: str, tries: Failover) -> AttemptHistory:
+async def _receive(router: Router, address: str, failover: Failover) -> AttemptHistory:
     columns = {name: array("q") for name in _COLUMNS}
     texts: list[str] = []
     next_index = 0
-    request, silence_s = pb.ListAttemptsRequest(), min(tries.remaining_s, tries.rpc_s)
+    request, idle_s = pb.ListAttemptsRequest(), min(failover.remaining_s, failover.rpc_s)
     async with aclosing(
-        router.download(address, lambda s: s.scheduler.ListAttempts, request, silence_s)
+        router.download(address, lambda s: s.scheduler.ListAttempts, request, idle_s)
     ) as responses:
         async for response in responses:
             for name, column in columns.items():
                 column.extend(getattr(response, name))
             texts += response.new_texts
             next_index = response.next_index
-            tries.progress(len(columns["task_ids"]))
+            failover.progress(len(columns["task_ids"]))
     return AttemptHistory(**columns, texts=tuple(texts), next_index=next_index)

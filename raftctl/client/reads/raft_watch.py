@@ -21,7 +21,7 @@ from raftd.pb import admin_pb2 as pb
 
 BATCH_WINDOW_S = 0.2
 """New events are collected for this long, so that those of different nodes can be sorted by time."""
-DISCOVER_S = 3.0
+DISCOVERY_INTERVAL_S = 3.0
 """If nothing has happened for this long, look for new members."""
 RECONNECT_DELAY_S = 0.5
 
@@ -31,18 +31,18 @@ class RaftWatcher:
 
     Args:
         router: finds the nodes.
-        answer_s: after this many seconds without an answer, a node is reported as silent.
+        timeout_s: after this many seconds without an answer, a node is reported as silent.
     """
 
-    def __init__(self, router: Router, answer_s: float) -> None:
+    def __init__(self, router: Router, timeout_s: float) -> None:
         self._router = router
-        self._answer_s = answer_s
+        self._timeout_s = timeout_s
         self._events: list[RaftEvent] = []
         self._known_since_ms: dict[str, float] = {}
-        self._silent: dict[str, errors.RaftdError] = {}
+        self._errors: dict[str, errors.RaftdError] = {}
         self._reported: set[str] = set()
         """The addresses of the nodes that were reported as silent, and have not answered since."""
-        self._last: dict[tuple[str, int], int] = {}
+        self._last_numbers: dict[tuple[str, int], int] = {}
         """The number of the last event, by node and start. On a new connection, a node sends all its events again."""
         self._changed = asyncio.Event()
 
@@ -52,12 +52,14 @@ class RaftWatcher:
         Raises:
             RaftdError: no node answers, or all refuse to.
         """
-        await probe.discover_members(self._router, self._answer_s)
+        await probe.discover_members(self._router, self._timeout_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
-        if not self._last:
-            refused = (error for error in self._silent.values() if not isinstance(error, errors.Unavailable))
-            raise next(refused, diagnosis.unreachable_error(self._router))
-        yield self._take()
+        if not self._last_numbers:
+            rejections = (
+                error for error in self._errors.values() if not isinstance(error, errors.Unavailable)
+            )
+            raise next(rejections, diagnosis.unreachable_error(self._router))
+        yield self._flush()
         readers: dict[str, asyncio.Task[None]] = {}
         try:
             while follow:
@@ -65,27 +67,27 @@ class RaftWatcher:
                     if address not in readers:
                         readers[address] = asyncio.create_task(self._read(address, follow=True))
                 try:
-                    async with asyncio.timeout(DISCOVER_S):
+                    async with asyncio.timeout(DISCOVERY_INTERVAL_S):
                         await self._changed.wait()
                 except TimeoutError:
-                    await probe.discover_members(self._router, self._answer_s)
+                    await probe.discover_members(self._router, self._timeout_s)
                     continue
                 await asyncio.sleep(BATCH_WINDOW_S)
-                for error in self._silent.values():
+                for error in self._errors.values():
                     if isinstance(error, errors.Unauthenticated):
                         raise error
-                yield self._take()
+                yield self._flush()
         finally:
             for reader in readers.values():
                 reader.cancel()
             await asyncio.gather(*readers.values(), return_exceptions=True)
 
-    def _take(self) -> RaftUpdate:
+    def _flush(self) -> RaftUpdate:
         """Return what has arrived since the last call."""
         events = sorted(self._events, key=lambda event: event.at_ms)
-        silent = {name: error.message for name, error in self._silent.items()}
-        update = RaftUpdate(tuple(events), self._known_since_ms, silent)
-        self._events, self._known_since_ms, self._silent = [], {}, {}
+        unreachable = {name: error.message for name, error in self._errors.items()}
+        update = RaftUpdate(tuple(events), self._known_since_ms, unreachable)
+        self._events, self._known_since_ms, self._errors = [], {}, {}
         self._changed.clear()
         return update
 
@@ -99,38 +101,38 @@ class RaftWatcher:
             except errors.RaftdError as error:
                 if address not in self._reported:
                     self._reported.add(address)
-                    self._silent[self._router.nodes.name_of(address)] = error
+                    self._errors[self._router.nodes.name_of(address)] = error
                     self._changed.set()
             if not follow:
                 return
             await asyncio.sleep(RECONNECT_DELAY_S)
 
     async def _receive(self, address: str, *, follow: bool) -> None:
-        asked_ms, shift_ms = probe.now_ms(), None
+        sent_ms, shift_ms = probe.now_ms(), None
         request = pb.WatchRaftRequest(follow=follow)
-        stream = self._router.stream(address, lambda s: s.admin.WatchRaft, request, self._answer_s)
+        stream = self._router.stream(address, lambda s: s.admin.WatchRaft, request, self._timeout_s)
         async with aclosing(stream) as responses:
             async for response in responses:
                 if response is not None:
                     if shift_ms is None:
-                        shift_ms = probe.clock_correction_ms(asked_ms, response.now_us / 1000, probe.now_ms())
-                    self._add(address, response, shift_ms)
+                        shift_ms = probe.clock_correction_ms(sent_ms, response.now_us / 1000, probe.now_ms())
+                    self._add_events(address, response, shift_ms)
                 elif shift_ms is None:
                     raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} does not answer")
 
-    def _add(self, address: str, response: pb.WatchRaftResponse, shift_ms: float) -> None:
+    def _add_events(self, address: str, response: pb.WatchRaftResponse, shift_ms: float) -> None:
         node, start = response.node, response.started_at_ms
         self._reported.discard(address)
         self._router.nodes.learn(node, address)
-        last = self._last.get((node, start))
-        if last is None and response.since_us:
+        last_number = self._last_numbers.get((node, start))
+        if last_number is None and response.since_us:
             self._known_since_ms[node] = response.since_us / 1000 + shift_ms
         events = [
-            wire.decode_raft_event(one, response, shift_ms)
-            for one in response.events
-            if one.number > (last or 0)
+            wire.decode_raft_event(event, response, shift_ms)
+            for event in response.events
+            if event.number > (last_number or 0)
         ]
-        self._last[node, start] = events[-1].number if events else last or 0
+        self._last_numbers[node, start] = events[-1].number if events else last_number or 0
         self._events += events
         if events:
             self._changed.set()

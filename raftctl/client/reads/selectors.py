@@ -27,7 +27,7 @@ from raftctl.discovery import last
 LAST = "last"
 ALL = "all"  # only for `raftctl cancel`
 MAX_RANGE = 10_000
-IDS_AT_ONCE = 10_000
+BATCH_SIZE = 10_000
 CANCEL_ROUNDS = 3
 
 MAX_JOBS = 500
@@ -40,7 +40,7 @@ _RANGE = re.compile(r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?")
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
 
 
-class Reader(Protocol):
+class TaskReader(Protocol):
     """The part of `AsyncClient` that this module needs."""
 
     place: str
@@ -87,14 +87,17 @@ class Resolution(Record):
     @property
     def ambiguity_warning(self) -> str:
         """What to tell the user if only `find_newest` is used; empty if that leaves nothing out."""
-        others = [one for one in self.others if self.name and one not in self.ignored]
-        shown = " ".join(others[:5]) + " ..." * (len(others) > 5)
-        return shown and f"{self.name} means only {self.newest} here; also unfinished with this name: {shown}"
+        others = [ident for ident in self.others if self.name and ident not in self.ignored]
+        listing = " ".join(others[:5]) + " ..." * (len(others) > 5)
+        return (
+            listing
+            and f"{self.name} means only {self.newest} here; also unfinished with this name: {listing}"
+        )
 
 
 async def resolve(
-    client: Reader,
-    words: Iterable[str],
+    client: TaskReader,
+    selectors: Iterable[str],
     *,
     own: bool = False,
     runs: bool = False,
@@ -114,41 +117,47 @@ async def resolve(
         UnknownName: nothing has this name.
         NotFound: a word is ``last``, and the user has submitted nothing; or with `runs`, a schedule has had no run.
     """
-    found: list[Resolution] = []
-    for word in words:
-        if not word:  # usually a shell variable that is not set
+    resolutions: list[Resolution] = []
+    for selector in selectors:
+        if not selector:  # usually a shell variable that is not set
             raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
-        if word == LAST:
-            client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
-            found.append(await (_last_job if prefer_jobs else _last_submitted)(client, stale=stale))
-        elif span := _RANGE.fullmatch(word):
-            found += map(Resolution, _range(span, "j" if prefer_jobs else "t"))
-        elif latest := await find_newest(client, word, (await client.whoami()).owner, runs=runs, stale=stale):
-            found.append(await _with_unfinished(client, latest, runs=runs, stale=stale))
-        elif latest := await find_newest(client, word, "", runs=runs, stale=stale):
+        if selector == LAST:
+            client._save_last()
+            resolutions.append(
+                await (_resolve_last_job if prefer_jobs else _resolve_last)(client, stale=stale)
+            )
+        elif match := _RANGE.fullmatch(selector):
+            resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
+        elif latest := await find_newest(
+            client, selector, (await client.whoami()).owner, runs=runs, stale=stale
+        ):
+            resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
+        elif latest := await find_newest(client, selector, "", runs=runs, stale=stale):
             if own:
                 message = (
-                    f"you have nothing with the name {word!r}; {get_id(latest)} belongs to another owner"
+                    f"you have nothing with the name {selector!r}; {get_id(latest)} belongs to another owner"
                 )
                 raise UnknownName(message, f"its id, if you are an operator: {get_id(latest)}")
-            found.append(await _with_unfinished(client, latest, runs=runs, stale=stale))
-        elif "," in word:
-            found += await resolve(
-                client, word.split(","), own=own, runs=runs, prefer_jobs=prefer_jobs, stale=stale
+            resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
+        elif "," in selector:
+            resolutions += await resolve(
+                client, selector.split(","), own=own, runs=runs, prefer_jobs=prefer_jobs, stale=stale
             )
         else:
-            raise unknown_name_error(word)
-    return found
+            raise unknown_name_error(selector)
+    return resolutions
 
 
-async def resolve_one(client: Reader, word: str, *, own: bool = False, runs: bool = False) -> str:
+async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, runs: bool = False) -> str:
     """Return the one task or job that a word means, as `resolve` does. Warn if a name means others, too."""
-    found, *others = await resolve(client, [word], own=own, runs=runs)
+    resolution, *others = await resolve(client, [selector], own=own, runs=runs)
     if others:
-        raise InvalidRequest(f"{word} means several tasks or jobs", f"one of them, such as {found.newest}")
-    if found.ambiguity_warning:
-        warnings.warn(found.ambiguity_warning, stacklevel=3)
-    return found.newest
+        raise InvalidRequest(
+            f"{selector} means several tasks or jobs", f"one of them, such as {resolution.newest}"
+        )
+    if resolution.ambiguity_warning:
+        warnings.warn(resolution.ambiguity_warning, stacklevel=3)
+    return resolution.newest
 
 
 def unknown_name_error(name: str) -> UnknownName:
@@ -156,9 +165,9 @@ def unknown_name_error(name: str) -> UnknownName:
     return UnknownName(f"there is no task, job or name {name!r}", "raftctl task list, or raftctl job list")
 
 
-def is_task_id(word: str) -> bool:
+def is_task_id(selector: str) -> bool:
     """Return whether a word is the id of one task."""
-    return word.removeprefix("t").isdecimal()
+    return selector.removeprefix("t").isdecimal()
 
 
 def is_selector(text: str) -> bool:
@@ -182,9 +191,9 @@ def validate_name(name: str, array: ArrayRange | None = None) -> None:
         )
 
 
-def get_id(found: Task | Job) -> str:
+def get_id(item: Task | Job) -> str:
     """Return the id of a task or job."""
-    return found.task_id if isinstance(found, Task) else found.job_id
+    return item.task_id if isinstance(item, Task) else item.job_id
 
 
 def last_run_id(schedule: Task) -> str:
@@ -200,7 +209,7 @@ def last_run_id(schedule: Task) -> str:
 
 
 async def find_newest(
-    client: Reader, name: str, owner: str, *, runs: bool = False, stale: bool = False
+    client: TaskReader, name: str, owner: str, *, runs: bool = False, stale: bool = False
 ) -> Task | Job | None:
     """Return the newest task, job or schedule with this name; None if there is none.
 
@@ -208,108 +217,116 @@ async def find_newest(
         owner: only those of this owner; empty for all.
         runs: the runs of schedules count, too.
     """
-    found: Task | None = None
+    candidate: Task | None = None
     tasks = client.tasks(name=name, owner=owner, without_runs=not runs, newest_first=True, stale=stale)
     async with aclosing(tasks):
         async for task in tasks:
             if not _is_retry_in_array(task):
-                found = task
+                candidate = task
                 break
-            found = found or task  # in case its job was purged
-    after = 0 if found is None or _is_retry_in_array(found) else parse_id(found.task_id)
+            candidate = candidate or task  # in case its job was purged
+    min_number = 0 if candidate is None or _is_retry_in_array(candidate) else parse_id(candidate.task_id)
     async with aclosing(client.jobs(owner=owner, newest_first=True, limit=MAX_JOBS, stale=stale)) as jobs:
         async for job in jobs:
-            if _last_task(job) < after:
+            if _last_task_number(job) < min_number:
                 break
             if job.name == name:
                 return job
-    if found is not None and is_job(ident := _submission_of(found)):
+    if candidate is not None and is_job(ident := _submission_id(candidate)):
         return await client.job(ident, stale=stale)
-    return found
+    return candidate
 
 
 def _is_retry_in_array(task: Task) -> bool:
     return task.array_index is not None and not task.job_id
 
 
-def _submission_of(task: Task) -> str:
+def _submission_id(task: Task) -> str:
     """Return the job for a task of an array, and else the task. The tasks of a graph have names of their own."""
     return task.job_id if task.job_id and task.array_index is not None else task.task_id
 
 
-async def _with_unfinished(client: Reader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
+async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
     """Return the meaning of a name, given its newest submission."""
     name, owner, ident = latest.name, latest.owner, get_id(latest)
-    tasks = [one async for one in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
-    jobs = [one async for one in client.jobs(unfinished=True, owner=owner, stale=stale) if one.name == name]
-    ended_since = set(filter(is_job, map(_submission_of, tasks))) - set(map(get_id, jobs))
-    jobs += [await client.job(job_id, stale=stale) for job_id in ended_since]
+    tasks = [item async for item in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
+    jobs = [
+        item async for item in client.jobs(unfinished=True, owner=owner, stale=stale) if item.name == name
+    ]
+    just_finished = set(filter(is_job, map(_submission_id, tasks))) - set(map(get_id, jobs))
+    jobs += [await client.job(job_id, stale=stale) for job_id in just_finished]
     if runs:
-        tasks = [one for one in tasks if one.schedule is None]
+        tasks = [item for item in tasks if item.schedule is None]
         if isinstance(latest, Task) and latest.schedule is not None:
             is_new = latest.schedule.last_run is None and (tasks or jobs)
             ident = get_id((tasks or jobs)[-1]) if is_new else last_run_id(latest)
     else:  # a run by hand with the same name does not hide the schedule
-        ident = next((one.task_id for one in tasks if one.schedule is not None), ident)
-    single, continued = await _outside_of_jobs(client, tasks, jobs, ident, stale=stale)
-    found: list[Task | Job] = [*jobs, *single]
-    found.sort(key=_last_task)
-    others = [one for one in found if get_id(one) != ident and get_id(one) not in continued]
-    now, ended_ms = now_ms(latest.read), latest.finished_at_ms
+        ident = next((item.task_id for item in tasks if item.schedule is not None), ident)
+    standalone, superseded = await _split_by_job(client, tasks, jobs, ident, stale=stale)
+    items: list[Task | Job] = [*jobs, *standalone]
+    items.sort(key=_last_task_number)
+    others = [item for item in items if get_id(item) != ident and get_id(item) not in superseded]
+    now, finished_ms = now_ms(latest.read), latest.finished_at_ms
     return Resolution(
         ident,
         tuple(map(get_id, others)),
         name,
         owner,
         # Running work comes last, because its end frees slots. Newer work comes first, because it may wait for older.
-        unfinished=tuple(map(get_id, sorted(found, key=lambda one: (_is_running(one), -_last_task(one))))),
-        ignored=frozenset(get_id(one) for one in others if _is_cancelled(one)),
-        last_task=_last_task(latest),
-        age=format_age(ended_ms, now)
-        if ended_ms and now - ended_ms > AGE_WARNING_MS and ident == get_id(latest)
+        unfinished=tuple(
+            map(get_id, sorted(items, key=lambda item: (_is_running(item), -_last_task_number(item))))
+        ),
+        ignored=frozenset(get_id(item) for item in others if _is_cancelled(item)),
+        last_task=_last_task_number(latest),
+        age=format_age(finished_ms, now)
+        if finished_ms and now - finished_ms > AGE_WARNING_MS and ident == get_id(latest)
         else "",
     )
 
 
-async def _outside_of_jobs(
-    client: Reader, tasks: Sequence[Task], jobs: Sequence[Job], latest: str, *, stale: bool
+async def _split_by_job(
+    client: TaskReader, tasks: Sequence[Task], jobs: Sequence[Job], latest: str, *, stale: bool
 ) -> tuple[list[Task], set[str]]:
     """Return the tasks that none of these jobs reaches, and the jobs of which `latest` has all unfinished tasks.
 
     After ``--resume``, the older job can have failures that the newest one repairs, so its outcome must not count.
     """
     job_ids = {job.job_id for job in jobs}
-    single = {task.task_id: task for task in tasks if task.job_id not in job_ids}
-    if not single and len(jobs) < 2:
+    standalone = {task.task_id: task for task in tasks if task.job_id not in job_ids}
+    if not standalone and len(jobs) < 2:
         return [], set()
-    unfinished, left = {task.task_id for task in tasks}, {}
+    unfinished, remaining = {task.task_id for task in tasks}, {}
     for job in jobs:
-        left[job.job_id] = unfinished.intersection(await client.current_task_ids(job.job_id, stale=stale))
-        for task_id in left[job.job_id]:
+        remaining[job.job_id] = unfinished.intersection(
+            await client.current_task_ids(job.job_id, stale=stale)
+        )
+        for task_id in remaining[job.job_id]:
             if (
                 parse_id(task_id) >= job.first_task_id
             ):  # cancelling a job leaves the older tasks that it reuses
-                single.pop(task_id, None)
-    return [*single.values()], {one for one, ids in left.items() if ids and ids <= left.get(latest, set())}
+                standalone.pop(task_id, None)
+    return [*standalone.values()], {
+        job_id for job_id, ids in remaining.items() if ids and ids <= remaining.get(latest, set())
+    }
 
 
-def _last_task(found: Task | Job) -> int:
+def _last_task_number(item: Task | Job) -> int:
     return (
-        parse_id(found.task_id)
-        if isinstance(found, Task)
-        else found.first_task_id + found.total - found.reused_count - 1
+        parse_id(item.task_id)
+        if isinstance(item, Task)
+        else item.first_task_id + item.total - item.reused_count - 1
     )
 
 
-def _is_running(found: Task | Job) -> bool:
-    return found.state is TaskState.RUNNING if isinstance(found, Task) else found.running > 0
+def _is_running(item: Task | Job) -> bool:
+    return item.state is TaskState.RUNNING if isinstance(item, Task) else item.running > 0
 
 
-def _is_cancelled(found: Task | Job) -> bool:
+def _is_cancelled(item: Task | Job) -> bool:
     """Return whether a user has cancelled it. A timeout and ``--max-failures`` stop work, too, but as a failure."""
-    if isinstance(found, Task):
-        return found.last_attempt is not None and found.last_attempt.cancelling
-    return found.stopping and not 0 < found.max_failures <= found.failed
+    if isinstance(item, Task):
+        return item.last_attempt is not None and item.last_attempt.cancelling
+    return item.stopping and not 0 < item.max_failures <= item.failed
 
 
 # --- changing --------------------------------------------------------------------------------------------------------
@@ -318,48 +335,48 @@ BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
 """Changes the tasks and jobs with these ids in one request, and returns the reply for each."""
 
 
-async def apply_to(client: Reader, words: Iterable[str], send: BatchOperation) -> list[Affected]:
+async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOperation) -> list[Affected]:
     """Change what these words mean now. Of a name, leave out what has ended, unless all of it has."""
-    found = await resolve(client, words, own=True)
-    replies = await _send_all([ident for one in found for ident in one.unfinished[::-1] or one.ids], send)
+    resolutions = await resolve(client, selectors, own=True)
+    replies = await _send_all(
+        [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids], send
+    )
     return list(replies.values())
 
 
 async def cancel(
-    client: Reader, words: Iterable[str], send: BatchOperation, *, prefer_jobs: bool = False
+    client: TaskReader, selectors: Iterable[str], send: BatchOperation, *, prefer_jobs: bool = False
 ) -> list[list[Affected]]:
     """Cancel what these words mean, and what gets one of their names meanwhile. Return the replies for each word.
 
     Raises:
         Rejected: new work still gets a name after `CANCEL_ROUNDS` rounds.
     """
-    found = [await resolve(client, [word], own=True, prefer_jobs=prefer_jobs) for word in words]
-    ids = [ident for meanings in found for one in meanings for ident in (*one.unfinished, *one.ids)]
+    groups = [await resolve(client, [selector], own=True, prefer_jobs=prefer_jobs) for selector in selectors]
+    ids = [ident for resolutions in groups for item in resolutions for ident in (*item.unfinished, *item.ids)]
     replies = await _send_all(ids, send)
-    for meanings in found:
-        for name in [one.name for one in meanings if one.name]:
-            for done_count in range(1, CANCEL_ROUNDS + 1):
-                [now] = await resolve(client, [name], own=True)
-                if not (new := [ident for ident in now.unfinished if ident not in replies]):
+    for resolutions in groups:
+        for name in [item.name for item in resolutions if item.name]:
+            for round_number in range(1, CANCEL_ROUNDS + 1):
+                [current] = await resolve(client, [name], own=True)
+                if not (new_ids := [ident for ident in current.unfinished if ident not in replies]):
                     break
-                if done_count == CANCEL_ROUNDS:
-                    message = (
-                        f"a program keeps submitting {name!r}: older work is cancelled, but {new[0]} is not"
-                    )
+                if round_number == CANCEL_ROUNDS:
+                    message = f"a program keeps submitting {name!r}: older work is cancelled, but {new_ids[0]} is not"
                     raise Rejected(message, "stop that program, and cancel again")
-                replies |= await _send_all(new, send)
-                meanings.extend(map(Resolution, reversed(new)))
+                replies |= await _send_all(new_ids, send)
+                resolutions.extend(map(Resolution, reversed(new_ids)))
     return [
-        [replies[ident] for one in meanings for ident in dict.fromkeys((*one.ids, *one.unfinished))]
-        for meanings in found
+        [replies[ident] for item in resolutions for ident in dict.fromkeys((*item.ids, *item.unfinished))]
+        for resolutions in groups
     ]
 
 
 async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affected]:
-    once = list(dict.fromkeys(ids))
-    starts = range(0, len(once), IDS_AT_ONCE)
-    replies = [reply for start in starts for reply in await send(once[start : start + IDS_AT_ONCE])]
-    return dict(zip(once, replies, strict=True))
+    unique_ids = list(dict.fromkeys(ids))
+    starts = range(0, len(unique_ids), BATCH_SIZE)
+    replies = [reply for start in starts for reply in await send(unique_ids[start : start + BATCH_SIZE])]
+    return dict(zip(unique_ids, replies, strict=True))
 
 
 # --- waiting ---------------------------------------------------------------------------------------------------------
@@ -371,16 +388,16 @@ class WaitSet:
     No unfinished task is missed: tasks are listed in ascending order, new ones have higher ids, and ended ones stay so.
     """
 
-    def __init__(self, client: Reader, meanings: Sequence[Resolution]) -> None:
+    def __init__(self, client: TaskReader, resolutions: Sequence[Resolution]) -> None:
         self._client = client
-        self._meanings = list(meanings)
-        self._has_begun = False
-        self._counts: dict[str, bool] = {}
+        self._resolutions = list(resolutions)
+        self._started = False
+        self._is_counted: dict[str, bool] = {}
 
     @property
     def counted(self) -> list[str]:
         """The tasks and jobs so far whose outcome counts."""
-        return [ident for ident, counts in self._counts.items() if counts]
+        return [ident for ident, is_counted in self._is_counted.items() if is_counted]
 
     async def next(self) -> list[str]:
         """Return what the words mean; later, what has got one of their names since."""
@@ -388,101 +405,103 @@ class WaitSet:
             with suppress(
                 Unavailable
             ):  # as in every wait. No pause is necessary, because a read takes time to fail
-                rounds = [await self._look(one) for one in self._meanings if one.name or not self._has_begun]
+                updates = [
+                    await self._refresh(item) for item in self._resolutions if item.name or not self._started
+                ]
                 break
-        self._meanings, self._has_begun = [meant for meant, _ in rounds], True
-        found: dict[str, bool] = {}
-        for meant, ids in rounds:
+        self._resolutions, self._started = [resolution for resolution, _ in updates], True
+        targets: dict[str, bool] = {}
+        for resolution, ids in updates:
             for ident in ids:
-                if is_job(ident) or ident not in self._counts:  # a retry can make a job unfinished again
-                    found[ident] = found.get(ident, False) or ident not in meant.ignored
-        self._counts |= found
-        return list(found)
+                if is_job(ident) or ident not in self._is_counted:  # a retry can make a job unfinished again
+                    targets[ident] = targets.get(ident, False) or ident not in resolution.ignored
+        self._is_counted |= targets
+        return list(targets)
 
-    async def _look(self, meant: Resolution) -> tuple[Resolution, Sequence[str]]:
-        ids: Sequence[str] = meant.ids
-        if self._has_begun:
-            meant, ids = await self._since(meant)
-        own = os.environ.get("RAFTD_TASK_ID")
-        if meant.name and own and (await self._client.whoami()).role == "attempt":
-            ids = [one for ident in ids for one in await self._without(own, ident)]
-        return meant, ids
+    async def _refresh(self, resolution: Resolution) -> tuple[Resolution, Sequence[str]]:
+        ids: Sequence[str] = resolution.ids
+        if self._started:
+            resolution, ids = await self._find_new(resolution)
+        self_id = os.environ.get("RAFTD_TASK_ID")
+        if resolution.name and self_id and (await self._client.whoami()).role == "attempt":
+            ids = [target for ident in ids for target in await self._exclude_self(self_id, ident)]
+        return resolution, ids
 
-    async def _since(self, before: Resolution) -> tuple[Resolution, list[str]]:
+    async def _find_new(self, previous: Resolution) -> tuple[Resolution, list[str]]:
         """Return what a name means now, and what is new or unfinished, except schedules and their endless runs."""
-        client, name, owner = self._client, before.name, before.owner
+        client, name, owner = self._client, previous.name, previous.owner
         latest = await find_newest(client, name, owner)
         if latest is None:
-            return before, []
-        meant = await _with_unfinished(client, latest, runs=False, stale=False)
-        ids = [ident for ident in meant.unfinished if is_job(ident) and ident in meant.ids]
-        if isinstance(latest, Job) and meant.last_task > before.last_task:
+            return previous, []
+        resolution = await _resolve_name(client, latest, runs=False, stale=False)
+        ids = [ident for ident in resolution.unfinished if is_job(ident) and ident in resolution.ids]
+        if isinstance(latest, Job) and resolution.last_task > previous.last_task:
             ids.append(latest.job_id)
         async with aclosing(
             client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
         ) as tasks:
             async for task in tasks:  # also those that have come and failed during the last round
-                if parse_id(task.task_id) <= before.last_task:
+                if parse_id(task.task_id) <= previous.last_task:
                     break
-                if not task.cron and (not _is_retry_in_array(task) or task.task_id in meant.unfinished):
-                    ids.append(_submission_of(task))
-        return meant, ids[::-1]
+                if not task.cron and (not _is_retry_in_array(task) or task.task_id in resolution.unfinished):
+                    ids.append(_submission_id(task))
+        return resolution, ids[::-1]
 
-    async def _without(self, own: str, ident: str) -> list[str]:
+    async def _exclude_self(self, self_id: str, ident: str) -> list[str]:
         """Leave out the task that runs this program, which would wait for itself. Replace its job by the others."""
-        if not is_job(ident) or own not in await self._client.current_task_ids(ident):
-            return [] if ident == own else [ident]
-        return [one.task_id async for one in self._client.tasks(job_id=ident) if one.task_id != own]
+        if not is_job(ident) or self_id not in await self._client.current_task_ids(ident):
+            return [] if ident == self_id else [ident]
+        return [task.task_id async for task in self._client.tasks(job_id=ident) if task.task_id != self_id]
 
 
 # --- ranges and ``last`` ---------------------------------------------------------------------------------------------
 
 
-def _range(span: re.Match[str], default_letter: str) -> list[str]:
+def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     """Return the ids in a range. A single id is a range, too."""
-    letter = span[1] or span[3] or default_letter
-    first, final = int(span[2]), int(span[4] or span[2])
-    example = f"{letter}3-{letter}9"
-    if span[3] not in (None, "", letter):
-        raise InvalidRequest(f"{span[0]} must be a range of either tasks or jobs", example)
+    prefix = match[1] or match[3] or default_prefix
+    first, final = int(match[2]), int(match[4] or match[2])
+    example = f"{prefix}3-{prefix}9"
+    if match[3] not in (None, "", prefix):
+        raise InvalidRequest(f"{match[0]} must be a range of either tasks or jobs", example)
     if not 0 <= final - first < MAX_RANGE:
         raise InvalidRequest(
-            f"{span[0]} must begin with the lower number and have at most {MAX_RANGE} ids", example
+            f"{match[0]} must begin with the lower number and have at most {MAX_RANGE} ids", example
         )
-    return [f"{letter}{number}" for number in range(first, final + 1)]
+    return [f"{prefix}{number}" for number in range(first, final + 1)]
 
 
-async def _last_submitted(client: Reader, *, stale: bool) -> Resolution:
+async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
     """Return the task or job that was submitted last from this terminal, or else the last one of this user.
 
     The further ids are those of the tasks that it has brought back, if it was a retry.
     """
-    noted, revived = await _noted_task(client, stale=stale)
-    if noted is not None:
-        return Resolution(noted.job_id or noted.task_id, tuple(revived))
+    last_task, revived = await _load_last_task(client, stale=stale)
+    if last_task is not None:
+        return Resolution(last_task.job_id or last_task.task_id, tuple(revived))
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return Resolution(task.job_id or task.task_id)
     raise NotFound("you have no task in this cluster", "raftctl task list")
 
 
-async def _last_job(client: Reader, *, stale: bool) -> Resolution:
+async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
     """Return the job that was submitted last from this terminal, or else the last one of this user."""
-    noted, _ = await _noted_task(client, stale=stale)
-    if noted is not None and noted.job_id is not None:
-        return Resolution(noted.job_id)
+    last_task, _ = await _load_last_task(client, stale=stale)
+    if last_task is not None and last_task.job_id is not None:
+        return Resolution(last_task.job_id)
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
         return Resolution(job.job_id)
     raise NotFound("you have no job in this cluster", "raftctl job list")
 
 
-async def _noted_task(client: Reader, *, stale: bool) -> tuple[Task | None, list[str]]:
+async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:
     """Return the task that was submitted last from this terminal, or None, and those that came back with it."""
     ids, request_id = last.load_submission(client.place)
     if not ids:
         return None, []
-    task_id, *revived = [one.newest for one in await resolve(client, ids.split(","))]
+    task_id, *revived = [item.newest for item in await resolve(client, ids.split(","))]
     try:
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:

@@ -24,7 +24,7 @@ from raftctl.client.routing.router import Router
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
 
-MAX_NAMED = 100_000
+MAX_FILTER_IDS = 100_000
 """Nodes refuse a watch that names more tasks. A wait for more of them watches all changes."""
 
 
@@ -42,7 +42,7 @@ class WatchFilter(Record):
     without_tasks: bool = False
 
 
-class _Replaced(Exception):
+class _LeaderChanged(Exception):
     """Another node leads. This is not an interruption that the caller must know about."""
 
 
@@ -56,12 +56,12 @@ class Watcher:
             another task in the meantime.
     """
 
-    def __init__(self, router: Router, timeout_s: float, waiting: WaitNotifier) -> None:
+    def __init__(self, router: Router, timeout_s: float, notifier: WaitNotifier) -> None:
         self._router = router
-        self._waiting = waiting
+        self._notifier = notifier
         self._timeout_s = timeout_s
 
-    async def watch(self, from_index: int, about: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
+    async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
         """Yield all changes from log index `from_index` on; 0 means only new changes.
 
         If the connection breaks, yield a batch that says why, and reconnect.
@@ -71,65 +71,67 @@ class Watcher:
         """
         next_index = from_index
         reported = False  # yield each interruption once, however many tries it takes to reconnect
-        tries = Failover(self._router)
+        failover = Failover(self._router)
         while True:
             try:
-                address = await tries.next()
+                address = await failover.next()
                 if next_index == 0:
-                    next_index = await self._next_index()
+                    next_index = await self._fetch_next_index()
                     continue  # the answer may have come from a new leader
                 request = pb.WatchRequest(
                     from_index=next_index,
-                    to_index=about.to_index,
-                    job_id=about.job_id,
-                    task_ids=about.task_ids,
-                    without_tasks=about.without_tasks,
+                    to_index=scope.to_index,
+                    job_id=scope.job_id,
+                    task_ids=scope.task_ids,
+                    without_tasks=scope.without_tasks,
                 )
-                async with contextlib.aclosing(self._batches(address, request)) as batches:
+                async with contextlib.aclosing(self._stream_batches(address, request)) as batches:
                     async for batch in batches:
                         next_index, reported = max(next_index, batch.next_index), False
-                        tries.progress(next_index)
+                        failover.progress(next_index)
                         yield replace(batch, next_index=next_index)
                 return
-            except _Replaced:
-                tries.restart()  # continue with the new leader, even if it has failed before
+            except _LeaderChanged:
+                failover.restart()  # continue with the new leader, even if it has failed before
             except errors.Unavailable as error:
                 if not reported:
                     reported = True
                     yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
-                await tries.on_failure(error)
+                await failover.on_failure(error)
 
-    async def _next_index(self) -> int:
+    async def _fetch_next_index(self) -> int:
         """Ask the leader for the index of the next log entry."""
-        answer = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
-        self._router.nodes.learn_from(wire.decode_status(answer))
-        return answer.read.applied_index + 1
+        response = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
+        self._router.nodes.learn_from(wire.decode_status(response))
+        return response.read.applied_index + 1
 
-    async def _batches(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream_batches(
+        self, address: str, request: pb.WatchRequest
+    ) -> AsyncGenerator[WatchBatch, None]:
         """Yield what one node sends. Return when it has sent everything up to `to_index`.
 
         Raises:
-            _Replaced: another node leads.
+            _LeaderChanged: another node leads.
             RaftdError: the stream failed.
         """
-        replaced = asyncio.create_task(wait_for_new_leader(self._router, address))
+        leader_change = asyncio.create_task(wait_for_new_leader(self._router, address))
         stream = self._router.stream(
-            address, lambda s: s.scheduler.Watch, request, timeouts.STREAM_IDLE_S, replaced
+            address, lambda s: s.scheduler.Watch, request, timeouts.STREAM_IDLE_S, leader_change
         )
-        self._waiting.begin()
+        self._notifier.begin()
         try:
             async with contextlib.aclosing(stream) as responses:
                 async for response in responses:
-                    self._waiting.check()
+                    self._notifier.check()
                     if response is not None:
                         yield wire.decode_watch_batch(response)
-            if replaced.done():
-                raise _Replaced
+            if leader_change.done():
+                raise _LeaderChanged
             if not request.to_index:
                 raise errors.NodeUnreachable("the node has ended the stream")
         finally:
-            self._waiting.end()
-            replaced.cancel()
+            self._notifier.end()
+            leader_change.cancel()
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
@@ -152,40 +154,40 @@ class Watcher:
             on_ended: called with each task when it ends.
             on_interruption: called with the reason when the connection to the cluster is lost. The wait continues.
         """
-        open_ids = set(task_ids)
-        ended: dict[str, Task] = {}
-        is_over = False  # all tasks of the job have ended
+        unfinished_ids = set(task_ids)
+        finished: dict[str, Task] = {}
+        job_finished = False  # all tasks of the job have ended
 
-        def take(task: Task) -> None:
-            if task.task_id in open_ids:
+        def observe(task: Task) -> None:
+            if task.task_id in unfinished_ids:
                 wire.reject_schedule(task)
-            if task.state.terminal and task.task_id in open_ids:
-                open_ids.discard(task.task_id)
-                ended[task.task_id] = task
+            if task.state.terminal and task.task_id in unfinished_ids:
+                unfinished_ids.discard(task.task_id)
+                finished[task.task_id] = task
                 if on_ended is not None:
                     on_ended(task)
 
         async def read() -> int:
-            nonlocal is_over
-            tasks, index = await read_tasks(sorted(open_ids))
+            nonlocal job_finished
+            tasks, index = await read_tasks(sorted(unfinished_ids))
             for task in tasks:
-                take(task)
-            is_over = bool(job_id) and all(task.state.terminal for task in tasks)
+                observe(task)
+            job_finished = bool(job_id) and all(task.state.terminal for task in tasks)
             return index
 
-        named = tuple(open_ids) if len(open_ids) <= MAX_NAMED else ()
-        about = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=named)
-        async with contextlib.aclosing(self._changes(read, about)) as batches:
+        filter_ids = tuple(unfinished_ids) if len(unfinished_ids) <= MAX_FILTER_IDS else ()
+        scope = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=filter_ids)
+        async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
             async for batch in batches:
                 if batch.interruption is not None and on_interruption is not None:
                     on_interruption(batch.interruption)
                 for change in batch.changes:
                     if change.task is not None:
-                        take(change.task)
-                    is_over = is_over or (bool(job_id) and change.change == "job_finished")
-                if not open_ids or is_over:
+                        observe(change.task)
+                    job_finished = job_finished or (bool(job_id) and change.change == "job_finished")
+                if not unfinished_ids or job_finished:
                     break
-        return ended
+        return finished
 
     async def wait_job(self, job_id: str, read_job: Callable[[], Awaitable[tuple[Job, int]]]) -> Job:
         """Wait until all tasks of a job have ended, without a time limit. Return the job.
@@ -201,8 +203,8 @@ class Watcher:
             job, index = await read_job()
             return index
 
-        about = WatchFilter(job_id=job_id, without_tasks=True)
-        async with contextlib.aclosing(self._changes(read, about)) as batches:
+        scope = WatchFilter(job_id=job_id, without_tasks=True)
+        async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
             async for batch in batches:
                 if any(change.change == "job_finished" or change.task for change in batch.changes):
                     await _retry_read(read)
@@ -210,8 +212,8 @@ class Watcher:
                     break
         return job
 
-    async def _changes(
-        self, read: Callable[[], Awaitable[int]], about: WatchFilter
+    async def _read_and_watch(
+        self, read: Callable[[], Awaitable[int]], scope: WatchFilter
     ) -> AsyncGenerator[WatchBatch, None]:
         """Read the current state, and then yield all later changes. The first batch is empty.
 
@@ -221,7 +223,7 @@ class Watcher:
         """
         index = await _retry_read(read)
         yield WatchBatch(changes=(), next_index=index + 1)
-        async with contextlib.aclosing(self.watch(index + 1, about)) as batches:
+        async with contextlib.aclosing(self.watch(index + 1, scope)) as batches:
             async for batch in batches:
                 if batch.gap:
                     await _retry_read(read)

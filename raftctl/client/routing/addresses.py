@@ -21,8 +21,8 @@ class AddressBook:
     def __init__(self, endpoints: Endpoints) -> None:
         self._names = {address: name for name, address in endpoints.addresses}
         self._leader = ""  # the address of the leader, or else of a node that has answered
-        self._failed = Counter[str]()  # by address: how many calls have failed since the last success
-        self._heard_at_s: dict[str, float] = {}  # only for nodes that have answered their last request
+        self._failures = Counter[str]()  # by address: how many calls have failed since the last success
+        self._last_success_s: dict[str, float] = {}  # only for nodes that have answered their last request
         self.last_leader = endpoints.last_leader
         self.members_read_at_s = time.monotonic()
 
@@ -41,8 +41,8 @@ class AddressBook:
         leader = self._leader or self.last_leader
         if followers_first:
             # The hash of a text differs between processes, so not all clients choose the same follower.
-            return sorted(self._names, key=lambda one: (self._failed[one], one == leader, hash(one)))
-        return sorted(self._names, key=lambda one: (self._failed[one], one != leader))
+            return sorted(self._names, key=lambda addr: (self._failures[addr], addr == leader, hash(addr)))
+        return sorted(self._names, key=lambda addr: (self._failures[addr], addr != leader))
 
     def name_of(self, address: str) -> str:
         """Return the name of the node at this address, or the address if the name is not known."""
@@ -50,8 +50,8 @@ class AddressBook:
 
     def address_of(self, name: str) -> str | None:
         """Return the address of the node with this name, or None. If it has several, return one that answers."""
-        found = (address for address, known in self._names.items() if known == name)
-        return min(found, key=lambda address: self._failed[address], default=None)
+        addresses = (address for address, node in self._names.items() if node == name)
+        return min(addresses, key=lambda address: self._failures[address], default=None)
 
     def learn(self, name: str, address: str) -> None:
         """Remember the name and address of a node."""
@@ -71,28 +71,28 @@ class AddressBook:
         self.learn(name, address)
         self._leader = self.last_leader = address
 
-    def has_answered(self, address: str, within_s: float) -> bool:
+    def responded_recently(self, address: str, within_s: float) -> bool:
         """Return whether a node has answered its last request, less than `within_s` seconds ago."""
-        return time.monotonic() - self._heard_at_s.get(address, -math.inf) < within_s
+        return time.monotonic() - self._last_success_s.get(address, -math.inf) < within_s
 
     def record_success(self, address: str) -> None:
         """Remember that a node answers."""
-        del self._failed[address]
-        self._heard_at_s[address] = time.monotonic()
+        del self._failures[address]
+        self._last_success_s[address] = time.monotonic()
         if not self._leader and address in self._names:
             self._leader = address
 
-    def note_silence(self, address: str) -> None:
+    def record_unreachable(self, address: str) -> None:
         """Remember that a node did not answer, so that it is asked last."""
-        self._failed[address] += 1
-        self._heard_at_s.pop(address, None)
+        self._failures[address] += 1
+        self._last_success_s.pop(address, None)
 
-    def note_unavailable(self, address: str) -> None:
+    def record_unavailable(self, address: str) -> None:
         """Remember that a node could not serve a request, so that another one can take its place as the first."""
         if self._leader == address:
             self._leader = ""
 
-    def note_members(self, current: Iterable[Member]) -> None:
+    def update_members(self, current: Iterable[Member]) -> None:
         """Add new members of the cluster, and forget addresses that are no longer used.
 
         These are addresses that do not answer because their node was removed, or answers at another address now. Keep
@@ -103,8 +103,8 @@ class AddressBook:
         for name, address in members.items():
             self.learn(name, address)
         for address, name in list(self._names.items()):
-            if not name or address in members.values() or not self._failed[address]:
+            if not name or address in members.values() or not self._failures[address]:
                 continue
-            if name not in members or members[name] in self._heard_at_s:
-                del self._names[address], self._failed[address]
-                self.note_unavailable(address)
+            if name not in members or members[name] in self._last_success_s:
+                del self._names[address], self._failures[address]
+                self.record_unavailable(address)

@@ -36,7 +36,7 @@ StreamRpc: TypeAlias = "Callable[[Stubs], aio.UnaryStreamMultiCallable[Req, Res]
 os.putenv("GRPC_ENABLE_FORK_SUPPORT", os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "0"))
 
 
-def _is_worth_printing(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Return False for two harmless errors of gRPC, which asyncio would print with a traceback.
 
     If a program uses several event loops, for example because it has two clients, gRPC wakes all of them for each
@@ -50,7 +50,7 @@ def _is_worth_printing(record: logging.LogRecord) -> bool:
     )
 
 
-logging.getLogger("asyncio").addFilter(_is_worth_printing)
+logging.getLogger("asyncio").addFilter(_should_log)
 
 _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -68,7 +68,7 @@ _OPTIONS = (
 # With these options, the client soon detects a paused node, even while no request is sent. The connection for blobs
 # does not get them: if it is slow, the answer to a ping arrives only after the blob, and the node would seem to be
 # paused. `bdp_probe` turns off the pings with which gRPC measures the bandwidth: their answers can be late too.
-_DETECT_PAUSED = (
+_LIVENESS_OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.http2.bdp_probe", 0),
 )
@@ -82,18 +82,18 @@ class Stubs:
         blobs, output, backups: for blobs, complete outputs and backups. These have a connection of their own, `bulk`.
     """
 
-    def __init__(self, address: str, encryption: TlsConfig, store_id: int) -> None:
-        self._small = open_channel(address, (*_OPTIONS, *_DETECT_PAUSED), encryption, store_id)
-        self.scheduler = SchedulerStub(self._small)
-        self.admin = AdminStub(self._small)
-        self.bulk = open_channel(address, _OPTIONS, encryption, store_id)
+    def __init__(self, address: str, tls: TlsConfig, store_id: int) -> None:
+        self._control = open_channel(address, (*_OPTIONS, *_LIVENESS_OPTIONS), tls, store_id)
+        self.scheduler = SchedulerStub(self._control)
+        self.admin = AdminStub(self._control)
+        self.bulk = open_channel(address, _OPTIONS, tls, store_id)
         self.blobs = BlobsStub(self.bulk)
         self.output = SchedulerStub(self.bulk)
         self.backups = AdminStub(self.bulk)
 
     async def close(self) -> None:
         """Close both connections."""
-        await asyncio.gather(self._small.close(), self.bulk.close())
+        await asyncio.gather(self._control.close(), self.bulk.close())
 
 
 def attempt_token() -> str:
@@ -105,7 +105,7 @@ def attempt_token() -> str:
     return token if token.startswith("attempt-") else ""
 
 
-def _runs_function() -> bool:
+def _in_function_task() -> bool:
     """Return whether a node runs a function in this process now. It may run further attempts here later."""
     from raftd.tasks.context import current_context  # slow to import
 
@@ -129,22 +129,22 @@ class ChannelPool:
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
         self.nodes = AddressBook(endpoints)
-        self.refusal: errors.NodeUnreachable | None = None
-        self.waiting: dict[str, errors.WaitsForMembers] = {}
+        self.tls_error: errors.NodeUnreachable | None = None
+        self.startup_errors: dict[str, errors.WaitsForMembers] = {}
         # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
-        self._uses_attempts = bool(endpoints.token) and endpoints.token == attempt_token()
-        self._outlives_attempts = self._uses_attempts and _runs_function()
-        self._sender = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
-        self._encryption = TlsConfig(endpoints.certificates.encode())
+        self._uses_attempt_token = bool(endpoints.token) and endpoints.token == attempt_token()
+        self._outlives_attempts = self._uses_attempt_token and _in_function_task()
+        self._client_metadata = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
+        self._tls = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
-        self._replaced: list[Stubs] = []  # of earlier signing keys; calls may still use them
+        self._retired_stubs: list[Stubs] = []  # of earlier signing keys; calls may still use them
         self._closed = False
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The gRPC metadata for every request: the version of this client, its user, and its token."""
-        token = (self._uses_attempts and attempt_token()) or self.endpoints.token
-        return (*self._sender, ("authorization", f"Bearer {token}"))
+        token = (self._uses_attempt_token and attempt_token()) or self.endpoints.token
+        return (*self._client_metadata, ("authorization", f"Bearer {token}"))
 
     def stubs(self, address: str) -> Stubs:
         """Return the gRPC stubs of one node.
@@ -156,8 +156,8 @@ class ChannelPool:
             raise errors.ClientClosed("the client is closed")
         if address not in self._stubs:
             # The certificate must belong to a member, or to the node that runs this program as a task.
-            own, store_id = self.endpoints.own_node
-            self._stubs[address] = Stubs(address, self._encryption, store_id if address == own else 0)
+            own_address, store_id = self.endpoints.own_node
+            self._stubs[address] = Stubs(address, self._tls, store_id if address == own_address else 0)
         return self._stubs[address]
 
     def connect_output(self) -> None:
@@ -170,7 +170,7 @@ class ChannelPool:
         if not self._closed and self.nodes.last_leader != self.endpoints.last_leader:
             self.endpoints.note_leader(self.nodes.last_leader)
         self._closed = True
-        await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._replaced)))
+        await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._retired_stubs)))
         self._stubs.clear()
 
     @contextlib.contextmanager
@@ -189,15 +189,15 @@ class ChannelPool:
         try:
             yield
         except aio.AioRpcError as error:
-            found = self._note_failure(address, error)
-            if isinstance(found, errors.NodeUnreachable | errors.Unauthenticated):
-                self._read_keys_again()
-            if isinstance(found, errors.Unauthenticated) and token != self.endpoints.token:
+            failure = self._record_failure(address, error)
+            if isinstance(failure, errors.NodeUnreachable | errors.Unauthenticated):
+                self._reload_credentials()
+            if isinstance(failure, errors.Unauthenticated) and token != self.endpoints.token:
                 # All callers repeat a request after this error.
-                found = errors.PeerUnreachable("the token of the cluster was replaced")
-            raise found from error
+                failure = errors.PeerUnreachable("the token of the cluster was replaced")
+            raise failure from error
         except TimeoutError:
-            self.nodes.note_silence(address)
+            self.nodes.record_unreachable(address)
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} does not answer in time") from None
         except asyncio.CancelledError:
             # gRPC also raises this when its channel is closed. The caller must not seem to have been cancelled.
@@ -206,37 +206,39 @@ class ChannelPool:
                 raise errors.ClientClosed("the client was closed before the cluster had answered") from None
             raise
 
-    def _read_keys_again(self) -> None:
+    def _reload_credentials(self) -> None:
         """Use the token and the certificates that the join file contains now, unless it belongs to another cluster."""
         with contextlib.suppress(errors.RaftdError, OSError):
-            old = self.endpoints
-            new = old if old.find_again is None else old.find_again()
-            if new.certificates != old.certificates:
-                encryption = TlsConfig(new.certificates.encode())
-                if encryption.cluster_id != self._encryption.cluster_id:
+            current = self.endpoints
+            latest = current if current.find_again is None else current.find_again()
+            if latest.certificates != current.certificates:
+                tls = TlsConfig(latest.certificates.encode())
+                if tls.cluster_id != self._tls.cluster_id:
                     return
-                self._replaced += self._stubs.values()
-                self._encryption, self._stubs, self.refusal = encryption, {}, None
-            self.endpoints = replace(old, token=new.token, certificates=new.certificates)
+                self._retired_stubs += self._stubs.values()
+                self._tls, self._stubs, self.tls_error = tls, {}, None
+            self.endpoints = replace(current, token=latest.token, certificates=latest.certificates)
 
-    def _note_failure(self, address: str, error: aio.AioRpcError) -> errors.RaftdError:
+    def _record_failure(self, address: str, error: aio.AioRpcError) -> errors.RaftdError:
         name = self.nodes.name_of(address)
-        found = from_rpc_error(error, name)
-        self.waiting.pop(address, None)
-        if isinstance(found, errors.WaitsForMembers):
-            self.waiting[address] = found
-        if isinstance(found, errors.Unavailable):
-            self.nodes.note_unavailable(address)
-        if isinstance(found, errors.NodeUnreachable):
-            self.nodes.note_silence(address)
-            if why := diagnose_tls_error(error.details() or "", self._encryption):
-                self.refusal = found = errors.NodeUnreachable(f"{name} {why[0]}", why[1])
-        if self._outlives_attempts and isinstance(found, errors.Unauthenticated):
-            found = errors.Unavailable(found.message)  # the next attempt in this process brings a new token
-        self._note_leader(error.trailing_metadata())
-        return found
+        failure = from_rpc_error(error, name)
+        self.startup_errors.pop(address, None)
+        if isinstance(failure, errors.WaitsForMembers):
+            self.startup_errors[address] = failure
+        if isinstance(failure, errors.Unavailable):
+            self.nodes.record_unavailable(address)
+        if isinstance(failure, errors.NodeUnreachable):
+            self.nodes.record_unreachable(address)
+            if diagnosis := diagnose_tls_error(error.details() or "", self._tls):
+                self.tls_error = failure = errors.NodeUnreachable(f"{name} {diagnosis[0]}", diagnosis[1])
+        if self._outlives_attempts and isinstance(failure, errors.Unauthenticated):
+            failure = errors.Unavailable(
+                failure.message
+            )  # the next attempt in this process brings a new token
+        self._record_leader(error.trailing_metadata())
+        return failure
 
-    def _note_leader(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> None:
+    def _record_leader(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> None:
         """Remember the leader if the trailing metadata of an answer name it."""
         # In gRPC 1.76, `dict` fails for a `Metadata` itself.
         name, _, address = str(dict(iter(metadata or ())).get("raftd-leader", "")).partition("=")
@@ -244,7 +246,7 @@ class ChannelPool:
             self.nodes.set_leader(name, address)
 
     async def call_node(
-        self, address: str, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float, worker: str = ""
+        self, address: str, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, worker: str = ""
     ) -> Res:
         """Send a request to one node, once.
 
@@ -255,80 +257,82 @@ class ChannelPool:
             RaftdError: what the node answered, or why it could not be reached.
         """
         metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
-        call = pick(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
+        call = rpc(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
         with self.map_errors(address):
             response = await call
-            self._note_leader(await call.trailing_metadata())
+            self._record_leader(await call.trailing_metadata())
         self.nodes.record_success(address)
         return response
 
     async def download(
-        self, address: str, pick: StreamRpc[Req, Res], request: Req, silence_s: float, first_s: float = 0.0
+        self, address: str, rpc: StreamRpc[Req, Res], request: Req, idle_s: float, initial_s: float = 0.0
     ) -> AsyncGenerator[Res, None]:
         """Yield the responses of one node, which sends them without long pauses.
 
         Args:
-            silence_s: how long the node may take for each response.
-            first_s: how long it may take for the first one, if that differs.
+            idle_s: how long the node may take for each response.
+            initial_s: how long it may take for the first one, if that differs.
 
         Raises:
             RaftdError: what the node answered, or why the stream broke.
         """
-        call = pick(self.stubs(address))(request, metadata=self.metadata)
-        limit_s = first_s or silence_s
+        call = rpc(self.stubs(address))(request, metadata=self.metadata)
+        timeout_s = initial_s or idle_s
         try:
             while True:
                 with self.map_errors(address):
-                    async with asyncio.timeout(limit_s):
+                    async with asyncio.timeout(timeout_s):
                         response: Any = await call.read()
                 if response is aio.EOF:
                     return
                 yield response
-                limit_s = silence_s
+                timeout_s = idle_s
         finally:
             call.cancel()
 
     async def stream(
         self,
         address: str,
-        pick: StreamRpc[Req, Res],
+        rpc: StreamRpc[Req, Res],
         request: Req,
-        silence_s: float,
+        idle_s: float,
         until: asyncio.Future[None] | None = None,
     ) -> AsyncGenerator[Res | None, None]:
-        """Yield the responses of one node, and None whenever none has arrived for `silence_s` seconds.
+        """Yield the responses of one node, and None whenever none has arrived for `idle_s` seconds.
 
         End when the node has sent everything, or when `until` is done.
 
         Raises:
             RaftdError: what the node answered, or why the stream broke.
         """
-        call = pick(self.stubs(address))(request, metadata=self.metadata)
+        call = rpc(self.stubs(address))(request, metadata=self.metadata)
         token = self.endpoints.token
-        reading: asyncio.Future[Any] | None = None
-        ends = set() if until is None else {until}
+        read_task: asyncio.Future[Any] | None = None
+        stop_futures = set() if until is None else {until}
         try:
             while not (until is not None and until.done()):
-                reading = reading or asyncio.ensure_future(call.read())
-                await asyncio.wait({reading, *ends}, timeout=silence_s, return_when=asyncio.FIRST_COMPLETED)
-                if not reading.done():
+                read_task = read_task or asyncio.ensure_future(call.read())
+                await asyncio.wait(
+                    {read_task, *stop_futures}, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                if not read_task.done():
                     yield None
                     continue
                 with self.map_errors(address, token):
-                    response = reading.result()
-                reading = None
+                    response = read_task.result()
+                read_task = None
                 if response is aio.EOF:
                     return
                 yield response
         finally:
             call.cancel()
-            if reading is not None:
+            if read_task is not None:
                 # Ignore how the read ends. `suppress` would also drop a cancellation of the caller.
-                await asyncio.gather(reading, return_exceptions=True)
+                await asyncio.gather(read_task, return_exceptions=True)
 
-    async def reach(self, address: str, timeout_s: float, trusted_s: float) -> None:
-        """`probe` a node, unless it has answered its last request less than `trusted_s` seconds ago."""
-        if not self.nodes.has_answered(address, trusted_s):
+    async def ensure_reachable(self, address: str, timeout_s: float, ttl_s: float) -> None:
+        """`probe` a node, unless it has answered its last request less than `ttl_s` seconds ago."""
+        if not self.nodes.responded_recently(address, ttl_s):
             await self.probe(address, timeout_s)
 
     async def probe(self, address: str, timeout_s: float) -> NodeInfoResponse:

@@ -44,27 +44,27 @@ class Failover:
         address: the node of the current try.
         error: the most useful error since the last progress; None if there was none.
         probe_s: how long a node may take in this round to show that it runs.
-        answer_s: how long it may take in this round to answer a short request.
+        timeout_s: how long it may take in this round to answer a short request.
     """
 
     def __init__(
         self,
-        connections: ChannelPool,
+        channels: ChannelPool,
         timeout_s: float = math.inf,
         *,
         rounds: float = math.inf,
         prefer: Literal["any", "leader", "follower"] = "any",
         avoid: Mapping[str, int] | None = None,
-        pause: ExponentialBackoff[float] | None = None,
+        backoff: ExponentialBackoff[float] | None = None,
     ) -> None:
-        self._connections = connections
+        self._channels = channels
         self._timeout_s = timeout_s
-        self._rounds = rounds
+        self._max_rounds = rounds
         self._prefer = prefer
         self._avoid = {} if avoid is None else avoid
-        self._pause = pause or ExponentialBackoff(timeouts.INITIAL_BACKOFF_S, timeouts.MAX_BACKOFF_S)
+        self._backoff = backoff or ExponentialBackoff(timeouts.INITIAL_BACKOFF_S, timeouts.MAX_BACKOFF_S)
         self.address = ""
-        self._furthest = 0
+        self._max_position = 0
         self.restart()
 
     def restart(self) -> None:
@@ -72,17 +72,17 @@ class Failover:
         self.error: errors.RaftdError | None = None
         self.probe_s, self.rpc_s = timeouts.INITIAL_PROBE_S, timeouts.INITIAL_RPC_S
         self._deadline_s = time.monotonic() + self._timeout_s
-        self._rounds_left = self._rounds
-        self._failed: set[str] = set()  # the nodes that have failed in this round
-        self._pause.reset()
+        self._rounds_left = self._max_rounds
+        self._failed_nodes: set[str] = set()  # the nodes that have failed in this round
+        self._backoff.reset()
 
     def progress(self, position: int) -> None:
         """`restart` if a stream has come further than in all earlier tries. `position` counts bytes or log entries.
 
         What is sent again after a failure does not count. Otherwise the tries could go on forever, without a pause.
         """
-        if position > self._furthest:
-            self._furthest = position
+        if position > self._max_position:
+            self._max_position = position
             self.restart()
 
     @property
@@ -99,16 +99,18 @@ class Failover:
         if self.remaining_s <= 0:
             raise errors.NodeUnreachable("no node answered in time")
         while True:
-            address = self.address = self._choose()
+            address = self.address = self._select_node()
             try:
-                if len(self._connections.nodes.addresses) > 1:  # otherwise there is no choice
-                    await self._connections.reach(address, min(self.remaining_s, self.probe_s), math.inf)
+                if len(self._channels.nodes.addresses) > 1:  # otherwise there is no choice
+                    await self._channels.ensure_reachable(
+                        address, min(self.remaining_s, self.probe_s), math.inf
+                    )
             except errors.Unavailable as error:
-                self._note(error)
+                self._record_failure(error)
                 if self._is_round_over or self.remaining_s <= 0:
                     raise
             else:
-                if self._prefer == "any" or address == self._choose():
+                if self._prefer == "any" or address == self._select_node():
                     return address
 
     async def on_failure(self, error: errors.RaftdError) -> None:
@@ -117,31 +119,31 @@ class Failover:
         Raises:
             RaftdError: the most useful error, if the time or the rounds are used up.
         """
-        most_useful = self._note(error)
+        best_error = self._record_failure(error)
         if self._is_round_over:
             self._rounds_left -= 1
             if not self._rounds_left:
-                raise most_useful
-            await asyncio.sleep(min(self.remaining_s, self._pause.next_delay() * random.uniform(0.5, 1.0)))
-            self._failed.clear()
+                raise best_error
+            await asyncio.sleep(min(self.remaining_s, self._backoff.next_delay() * random.uniform(0.5, 1.0)))
+            self._failed_nodes.clear()
             self.probe_s = min(2 * self.probe_s, timeouts.MAX_RPC_S)
             self.rpc_s = min(2 * self.rpc_s, timeouts.MAX_RPC_S)
         if self.remaining_s <= 0:
-            raise most_useful
+            raise best_error
 
-    def _choose(self) -> str:
-        order = self._connections.nodes.order(followers_first=self._prefer == "follower")
-        return min(order, key=lambda address: (address in self._failed, self._avoid.get(address, 0)))
+    def _select_node(self) -> str:
+        order = self._channels.nodes.order(followers_first=self._prefer == "follower")
+        return min(order, key=lambda address: (address in self._failed_nodes, self._avoid.get(address, 0)))
 
     @property
     def _is_round_over(self) -> bool:
-        return self._failed.issuperset(self._connections.nodes.addresses)
+        return self._failed_nodes.issuperset(self._channels.nodes.addresses)
 
-    def _note(self, error: errors.RaftdError) -> errors.RaftdError:
+    def _record_failure(self, error: errors.RaftdError) -> errors.RaftdError:
         """Note the failure of the current try. Return the most useful error."""
-        self._failed.add(self.address)
+        self._failed_nodes.add(self.address)
         if isinstance(error, errors.ChangePending):  # the leader says so, and all nodes would ask the leader
-            self._failed.update(self._connections.nodes.addresses)
+            self._failed_nodes.update(self._channels.nodes.addresses)
             self.error = None
         self.error = select_error(self.error, error)
         return self.error

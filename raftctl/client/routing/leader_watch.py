@@ -19,11 +19,11 @@ from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 
 T = TypeVar("T")
 
-_PAUSES_S = (0.1, 10.0)
+_BACKOFF_RANGE_S = (0.1, 10.0)
 """The first and the longest pause. Thousands of clients may wait for a cluster without a leader."""
 
 
-async def abort_on_new_leader(connections: ChannelPool, address: str, work: Coroutine[Any, Any, T]) -> T:
+async def abort_on_new_leader(channels: ChannelPool, address: str, rpc: Coroutine[Any, Any, T]) -> T:
     """Wait for the answer of the node at `address`, but not if another node leads by then.
 
     Args:
@@ -32,22 +32,20 @@ async def abort_on_new_leader(connections: ChannelPool, address: str, work: Coro
     Raises:
         NodeUnreachable: another node leads. The address book has the new leader.
     """
-    answer = asyncio.create_task(work)
-    replaced = asyncio.create_task(wait_for_new_leader(connections, address))
+    response = asyncio.create_task(rpc)
+    leader_change = asyncio.create_task(wait_for_new_leader(channels, address))
     try:
-        await asyncio.wait((answer, replaced), return_when=asyncio.FIRST_COMPLETED)
-        if answer.done():
-            return answer.result()
+        await asyncio.wait((response, leader_change), return_when=asyncio.FIRST_COMPLETED)
+        if response.done():
+            return response.result()
     finally:
-        answer.cancel()
-        replaced.cancel()
-    raise errors.NodeUnreachable(
-        f"{connections.nodes.name_of(address)} does not answer, and another node leads"
-    )
+        response.cancel()
+        leader_change.cancel()
+    raise errors.NodeUnreachable(f"{channels.nodes.name_of(address)} does not answer, and another node leads")
 
 
 async def wait_for_new_leader(
-    connections: ChannelPool,
+    channels: ChannelPool,
     address: str,
     report: Callable[[errors.Unavailable | None], None] = lambda _: None,
 ) -> None:
@@ -58,32 +56,34 @@ async def wait_for_new_leader(
             the reason why no leader is known.
     """
     await asyncio.sleep(timeouts.LEADER_WATCH_DELAY_S)
-    nodes = connections.nodes
-    tries = Failover(connections, prefer="follower", avoid={address: 1}, pause=ExponentialBackoff(*_PAUSES_S))
+    nodes = channels.nodes
+    failover = Failover(
+        channels, prefer="follower", avoid={address: 1}, backoff=ExponentialBackoff(*_BACKOFF_RANGE_S)
+    )
     while True:
         try:
-            asked = await tries.next()
-            async with aclosing(_leaders(connections, asked)) as responses:
+            observer = await failover.next()
+            async with aclosing(_watch_members(channels, observer)) as responses:
                 async for response in responses:
                     report(None)
                     if response is None:
-                        tries.restart()
-                        if asked == address and len(nodes.addresses) > 1:
+                        failover.restart()
+                        if observer == address and len(nodes.addresses) > 1:
                             break  # this node could not report its own failure, so try the others again
                     elif response.leader_address != address and response.leader != nodes.name_of(address):
                         # While the new leader cannot be reached from here, the old node may forward requests to it.
-                        its_address = nodes.address_of(response.leader) or response.leader_address
-                        await connections.probe(its_address, timeouts.ELECTION_S)
-                        nodes.set_leader(response.leader, its_address)
+                        leader_address = nodes.address_of(response.leader) or response.leader_address
+                        await channels.probe(leader_address, timeouts.ELECTION_S)
+                        nodes.set_leader(response.leader, leader_address)
                         return
         except errors.RaftdError as error:
             # Other errors show that the node answers. It may have an old version, which lacks this request.
             report(error if isinstance(error, errors.Unavailable) else None)
-            await tries.on_failure(error)
+            await failover.on_failure(error)
 
 
-async def _leaders(
-    connections: ChannelPool, address: str
+async def _watch_members(
+    channels: ChannelPool, address: str
 ) -> AsyncGenerator[WatchMembersResponse | None, None]:
     """Yield the leader that one node knows, now and after every change. Yield None while nothing changes.
 
@@ -91,14 +91,14 @@ async def _leaders(
         NoLeader: the node has known no leader for `limits.ELECTION_S` seconds.
         RaftdError: the node cannot be reached, or refuses the request.
     """
-    name, leader = connections.nodes.name_of(address), ""
-    stream = connections.stream(
+    name, leader = channels.nodes.name_of(address), ""
+    stream = channels.stream(
         address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), timeouts.ELECTION_S
     )
     async with aclosing(stream) as responses:
         async for response in responses:
             if response is not None:
-                connections.nodes.note_members(response.members.members)
+                channels.nodes.update_members(response.members.members)
                 leader = response.leader
             if leader:
                 yield response

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from raftctl.client import errors
 
 POLL_INTERVAL_S = 0.05
-LEAST_S = 1.0
+MIN_TIMEOUT_S = 1.0
 
 
 class Poller:
@@ -34,12 +34,12 @@ class Poller:
     @property
     def remaining_s(self) -> float:
         """The timeout for the next request, in seconds. It is never so short that a healthy node cannot answer."""
-        return max(LEAST_S, self._deadline_s - time.monotonic())
+        return max(MIN_TIMEOUT_S, self._deadline_s - time.monotonic())
 
     async def until(
-        self, lacks: Callable[[], Awaitable[str]], *, interval_s: float = POLL_INTERVAL_S
+        self, check: Callable[[], Awaitable[str]], *, interval_s: float = POLL_INTERVAL_S
     ) -> None:
-        """Call `lacks` until it returns an empty text. Otherwise it says what is missing: ``n4 is catching up``.
+        """Call `check` until it returns an empty text. Otherwise it says what is missing: ``n4 is catching up``.
 
         If it raises `Unavailable`, the message of this error is what is missing.
 
@@ -48,12 +48,12 @@ class Poller:
         """
         while True:
             try:
-                missing = await lacks()
+                blocker = await check()
             except errors.Unavailable as error:
-                missing = error.message
-            if not missing:
+                blocker = error.message
+            if not blocker:
                 return
             if time.monotonic() >= self._deadline_s:
-                raise errors.WaitTimedOut(f"timed out: {missing}", "run the same command again")
-            self.progress(missing)
+                raise errors.WaitTimedOut(f"timed out: {blocker}", "run the same command again")
+            self.progress(blocker)
             await asyncio.sleep(interval_s)

@@ -28,83 +28,85 @@ class ClusterProbe:
         problem: why the leader did not send its status.
     """
 
-    def __init__(self, router: Router, answer_s: float) -> None:
+    def __init__(self, router: Router, timeout_s: float) -> None:
         self._router = router
         self._nodes = router.nodes
-        self._answer_s = answer_s
+        self._timeout_s = timeout_s
         self._worker_names: dict[str, str] = {}
         self.absent: Mapping[str, str] = {}
-        self.asked: set[str] = set()
+        self.queried: set[str] = set()
         self.infos: dict[str, NodeInfo] = {}
-        self.silent: set[str] = set()
+        self.unreachable: set[str] = set()
         self.clocks_ahead_ms: dict[str, float] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.status: Status | None = None
         self.problem: errors.RaftdError | None = None
 
-    async def ask(
+    async def query(
         self,
         addresses: Iterable[str],
         request: pb.StatusRequest | None = None,
         timeout_s: float = 0.0,
     ) -> None:
         """Ask nodes for their `NodeInfo` and, with a `request`, the leader for the status of the cluster."""
-        known = frozenset(self._nodes.addresses)
+        known_addresses = frozenset(self._nodes.addresses)
         self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
 
-        async def one(address: str) -> None:
-            self.asked.add(address)
-            info = await self._info(address)
+        async def query_node(address: str) -> None:
+            self.queried.add(address)
+            info = await self._fetch_info(address)
             if info is None:
-                self.silent.add(address)
+                self.unreachable.add(address)
                 return
-            self.silent.discard(address)
+            self.unreachable.discard(address)
             self.infos[info.name] = info
             # Only the leader knows the status. With --address, the client may not know the leader's address. In that
             # case, send the request to a follower, which asks the leader.
-            leads = info.role == "leader" or (info.leader_address or address) not in known
-            if request is not None and leads:
+            serves_status = info.role == "leader" or (info.leader_address or address) not in known_addresses
+            if request is not None and serves_status:
                 try:
-                    answer = await self._router.call_node(
+                    response = await self._router.call_node(
                         address, lambda s: s.scheduler.Status, request, timeout_s
                     )
-                    self.status = wire.decode_status(answer)
+                    self.status = wire.decode_status(response)
                 except errors.Unavailable as error:
                     self.problem = error
 
-        await asyncio.gather(*map(one, addresses))
+        await asyncio.gather(*map(query_node, addresses))
 
-    async def ask_workers(self, names: Sequence[str]) -> None:
-        """`ask` workers. Their names take the place of their addresses: a worker can claim that of another node."""
+    async def query_workers(self, names: Sequence[str]) -> None:
+        """`query` workers. Their names take the place of their addresses: a worker can claim that of another node."""
         self._worker_names |= {name: name for name in names}
-        await self.ask(names)
+        await self.query(names)
 
     async def query_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
-        """`ask` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
-        await self.ask([one for one in self._nodes.addresses if one not in self.asked], request, timeout_s)
+        """`query` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
+        await self.query(
+            [addr for addr in self._nodes.addresses if addr not in self.queried], request, timeout_s
+        )
 
     async def query_reported_leader(
         self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0
     ) -> None:
-        """`ask` the leader that the nodes have named, if it was not asked yet."""
+        """`query` the leader that the nodes have named, if it was not asked yet."""
         for info in self.infos.values():
             self._nodes.learn(info.leader or "", info.leader_address or "")
         await self.query_new(request, timeout_s)
 
-    async def _info(self, address: str) -> NodeInfo | None:
+    async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
         name = worker or self._nodes.name_of(address)
         if self.absent.get(name) == "paused":  # a paused node accepts connections but never answers
             return None
         # Clients send their tokens only to members, and members ask the workers.
-        asked = self._nodes.best if worker else address
+        target = self._nodes.best if worker else address
         try:
-            request, asked_ms = admin.NodeInfoRequest(), now_ms()
-            answer = await self._router.call_node(
-                asked, lambda s: s.admin.NodeInfo, request, self._answer_s, worker
+            request, sent_ms = admin.NodeInfoRequest(), now_ms()
+            response = await self._router.call_node(
+                target, lambda s: s.admin.NodeInfo, request, self._timeout_s, worker
             )
-            info = wire.NODE_INFO.from_message(answer)
-            self.clocks_ahead_ms[info.name] = -clock_correction_ms(asked_ms, answer.clock_ms, now_ms())
+            info = wire.NODE_INFO.from_message(response)
+            self.clocks_ahead_ms[info.name] = -clock_correction_ms(sent_ms, response.clock_ms, now_ms())
             self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
         except errors.Unavailable:
             return None
@@ -112,50 +114,52 @@ class ClusterProbe:
             self._nodes.learn(info.name, address)
         return info
 
-    async def stale_statuses(self, recent_count: int) -> list[Status]:
+    async def fetch_stale_statuses(self, recent_count: int) -> list[Status]:
         """Return the status of the cluster as each node knows it, without asking the leader."""
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
 
-        async def one(address: str) -> Status | None:
+        async def query_node(address: str) -> Status | None:
             try:
-                answer = await self._router.call_node(
-                    address, lambda s: s.scheduler.Status, request, self._answer_s
+                response = await self._router.call_node(
+                    address, lambda s: s.scheduler.Status, request, self._timeout_s
                 )
             except errors.Unavailable:
                 return None
-            return wire.decode_status(answer)
+            return wire.decode_status(response)
 
-        there = [address for address in self._nodes.addresses if address in self.asked - self.silent]
-        answers = await asyncio.gather(*map(one, there))
-        return [answer for answer in answers if answer is not None]
+        reachable = [
+            address for address in self._nodes.addresses if address in self.queried - self.unreachable
+        ]
+        statuses = await asyncio.gather(*map(query_node, reachable))
+        return [status for status in statuses if status is not None]
 
     def unreachable_names(self) -> tuple[str, ...]:
         """Return the names of the nodes that did not answer at any of their addresses."""
         names = {
             address: self._nodes.name_of(address) for address in self._nodes.addresses
         } | self._worker_names
-        silent = dict.fromkeys(name for address, name in names.items() if address in self.silent)
-        return tuple(name for name in silent if name not in self.infos)
+        unreachable = dict.fromkeys(name for address, name in names.items() if address in self.unreachable)
+        return tuple(name for name in unreachable if name not in self.infos)
 
 
-async def probe_all(router: Router, answer_s: float) -> ClusterProbe:
+async def probe_all(router: Router, timeout_s: float) -> ClusterProbe:
     """Ask all known nodes for their `NodeInfo`. If one of them leads, remember it."""
-    answers = ClusterProbe(router, answer_s)
-    await answers.query_new()
-    if leader := find_leader(answers.infos.values()):
+    prober = ClusterProbe(router, timeout_s)
+    await prober.query_new()
+    if leader := find_leader(prober.infos.values()):
         router.nodes.set_leader(leader.name, router.nodes.address_of(leader.name) or leader.address)
-    return answers
+    return prober
 
 
 async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
     """Add the members that the first answering node knows to the address book. Return them; none if no node answers."""
     try:
-        answer = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
+        response = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
     except errors.Unavailable:
         return ()
-    for member in answer.members:
+    for member in response.members:
         router.nodes.learn(member.name, member.address)
-    return wire.decode_membership(answer, "", leads=False).members
+    return wire.decode_membership(response, "", serves_status=False).members
 
 
 def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
@@ -167,9 +171,9 @@ def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
     return max((info for info in infos if info.role == "leader"), key=lambda info: info.term, default=None)
 
 
-def clock_correction_ms(asked_ms: float, shown_ms: float, answered_ms: float) -> float:
+def clock_correction_ms(sent_ms: float, remote_ms: float, received_ms: float) -> float:
     """Return how far to move the times of another clock, so that it shows a time between question and answer."""
-    return min(max(shown_ms, asked_ms), answered_ms) - shown_ms
+    return min(max(remote_ms, sent_ms), received_ms) - remote_ms
 
 
 def now_ms() -> float:

@@ -20,7 +20,7 @@ from raftctl.client.routing.rpc_errors import was_never_sent
 from raftd.pb.admin_pb2 import MembersRequest
 
 # After one of these errors it is certain that the request had no effect.
-_HAD_NO_EFFECT = (
+_SAFE_TO_RETRY = (
     errors.NoLeader,
     errors.NotLeader,
     errors.ShuttingDown,
@@ -35,7 +35,7 @@ class Router(ChannelPool):
 
     async def call(
         self,
-        pick: UnaryRpc[Req, Res],
+        rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float,
         before_send: Callable[[Req], None] = lambda request: None,
@@ -50,20 +50,20 @@ class Router(ChannelPool):
             RaftdError: a node has refused the request, and others would refuse it too. Or no node has answered within
                 `timeout_s` seconds; then this is the most useful of the nodes' errors.
         """
-        tries = Failover(self, timeout_s)
+        failover = Failover(self, timeout_s)
         while True:
             try:
-                address = await tries.next()
+                address = await failover.next()
                 before_send(request)
-                asking = self.call_node(address, pick, request, min(tries.remaining_s, tries.rpc_s))
-                response = await abort_on_new_leader(self, address, asking)
+                call = self.call_node(address, rpc, request, min(failover.remaining_s, failover.rpc_s))
+                response = await abort_on_new_leader(self, address, call)
                 if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_INTERVAL_S:
-                    await self.refresh_members(address, tries.remaining_s)
+                    await self.refresh_members(address, failover.remaining_s)
                 return response
             except errors.Unavailable as error:
-                await tries.on_failure(error)
+                await failover.on_failure(error)
 
-    async def call_once(self, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str) -> Res:
+    async def call_once(self, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str) -> Res:
         """Send a request that is not safe to send twice.
 
         Repeat the request only if it is certain that the last try had no effect. Otherwise the repetition could undo
@@ -76,29 +76,33 @@ class Router(ChannelPool):
             OutcomeUnknown: the node was lost after it got the request, or reported that the outcome is unknown.
             RaftdError: a node has refused the request. Or no node has accepted it within `timeout_s` seconds.
         """
-        tries = Failover(self, timeout_s)
+        failover = Failover(self, timeout_s)
         while True:
             try:
-                address = await tries.next()
+                address = await failover.next()
                 # A node that hangs must not get the request: it could execute it much later, when the caller has given
                 # up.
-                await self.reach(address, min(tries.remaining_s, tries.probe_s), timeouts.PROBE_TTL_S)
+                await self.ensure_reachable(
+                    address, min(failover.remaining_s, failover.probe_s), timeouts.PROBE_TTL_S
+                )
             except errors.Unavailable as error:
-                await tries.on_failure(error)
+                await failover.on_failure(error)
                 continue
             # A repetition may begin just before the timeout. If it got no answer, its outcome would be unknown.
-            least_s = 0.0 if tries.error is None else timeouts.MIN_RETRY_S
+            min_s = 0.0 if failover.error is None else timeouts.MIN_RETRY_S
             try:
-                return await self.call_node(address, pick, request, max(tries.remaining_s, least_s))
+                return await self.call_node(address, rpc, request, max(failover.remaining_s, min_s))
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
-                lost = isinstance(error, errors.NodeUnreachable)
-                if lost and was_never_sent(error):  # for example, the node was restarted with a new key
-                    await tries.on_failure(error)
+                is_lost = isinstance(error, errors.NodeUnreachable)
+                if is_lost and was_never_sent(error):  # for example, the node was restarted with a new key
+                    await failover.on_failure(error)
                     continue
-                why = f"{self.nodes.name_of(address)} was lost: " if lost else ""
-                raise errors.OutcomeUnknown(f"the outcome is unknown: {why}{error.message}", hint) from error
-            except _HAD_NO_EFFECT as error:
-                await tries.on_failure(error)
+                prefix = f"{self.nodes.name_of(address)} was lost: " if is_lost else ""
+                raise errors.OutcomeUnknown(
+                    f"the outcome is unknown: {prefix}{error.message}", hint
+                ) from error
+            except _SAFE_TO_RETRY as error:
+                await failover.on_failure(error)
 
     async def refresh_members(self, address: str, timeout_s: float) -> None:
         """Ask a node for the members of the cluster, and update the address book.
@@ -107,8 +111,8 @@ class Router(ChannelPool):
         have been replaced.
         """
         self.nodes.members_read_at_s = time.monotonic()
-        limit_s = min(timeout_s, timeouts.REFRESH_S)
-        call = self.stubs(address).admin.Members(MembersRequest(), timeout=limit_s, metadata=self.metadata)
+        timeout_s = min(timeout_s, timeouts.REFRESH_S)
+        call = self.stubs(address).admin.Members(MembersRequest(), timeout=timeout_s, metadata=self.metadata)
         # Ignore an error: the caller has its answer already, and the list is updated again later.
         with contextlib.suppress(aio.AioRpcError):
-            self.nodes.note_members((await call).members)
+            self.nodes.update_members((await call).members)

@@ -6,7 +6,7 @@ from grpc import aio
 from raftctl.client import errors
 from raftd.errors import HANDLER_FAILED
 
-_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
+_ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
     grpc.StatusCode.OK: errors.NodeUnreachable,  # the node has ended a stream that the client still needs
     grpc.StatusCode.UNAVAILABLE: errors.NodeUnreachable,
     grpc.StatusCode.DEADLINE_EXCEEDED: errors.NodeUnreachable,
@@ -39,10 +39,10 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     details = error.details() or error.code().name.lower()
     if "raftd-error" in metadata:
         return errors.from_code(metadata["raftd-error"], details, metadata.get("raftd-try", ""))
-    kind = _BY_STATUS.get(error.code())
-    if kind is errors.NodeUnreachable:
-        late = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        return kind(f"{address} {'does not answer in time' if late else 'cannot be reached'}")
+    error_type = _ERROR_BY_STATUS.get(error.code())
+    if error_type is errors.NodeUnreachable:
+        timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        return error_type(f"{address} {'does not answer in time' if timed_out else 'cannot be reached'}")
     if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
         # gRPC itself reports these if the connection breaks at certain moments, for example during a write.
         return errors.NodeUnreachable(f"the connection to {address} was lost: {details}")
@@ -53,7 +53,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
         return errors.Refused(
             f"{address} does not know this call", "install the same version of raftctl and raftd"
         )
-    return (kind or errors.RaftdError)(f"{address}: {details}")
+    return (error_type or errors.RaftdError)(f"{address}: {details}")
 
 
 def was_never_sent(error: errors.RaftdError) -> bool:
@@ -64,10 +64,12 @@ def was_never_sent(error: errors.RaftdError) -> bool:
     )
 
 
-def select_error(before: errors.RaftdError | None, now: errors.RaftdError) -> errors.RaftdError:
+def select_error(previous: errors.RaftdError | None, latest: errors.RaftdError) -> errors.RaftdError:
     """Return the error that is more useful to report: one about the cluster rather than about one node."""
 
     def rank(error: errors.RaftdError) -> int:
-        return next(_RANKING.index(kind) for kind in type(error).__mro__ if kind in _RANKING)
+        return next(
+            _RANKING.index(error_type) for error_type in type(error).__mro__ if error_type in _RANKING
+        )
 
-    return now if before is None or rank(now) <= rank(before) else before
+    return latest if previous is None or rank(latest) <= rank(previous) else previous

@@ -32,27 +32,27 @@ class Sender:
 
     async def call(
         self,
-        pick: UnaryRpc[Req, Res],
+        rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float | None = None,
         before_send: Callable[[Req], None] = lambda request: None,
     ) -> Res:
         """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
         try:
-            return await self.router.call(pick, request, self.resolve_timeout(timeout_s), before_send)
+            return await self.router.call(rpc, request, self.resolve_timeout(timeout_s), before_send)
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
 
     async def call_once(
         self,
-        pick: UnaryRpc[Req, Res],
+        rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float | None = None,
         hint: str = "raftctl raft members",
     ) -> Res:
         """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
         try:
-            return await self.router.call_once(pick, request, self.resolve_timeout(timeout_s), hint)
+            return await self.router.call_once(rpc, request, self.resolve_timeout(timeout_s), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):
             raise  # these errors already say what has happened
         except errors.Unavailable as failure:

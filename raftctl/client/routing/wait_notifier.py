@@ -23,7 +23,7 @@ from raftd.pb import scheduler_pb2 as pb
 # When all calls of a task have ended, wait this long before telling the node that the task does not wait any more. The
 # next call often comes soon.
 LINGER_S = 0.1
-PAUSE_S = 0.5  # the pause between two tries if the node does not answer
+RETRY_DELAY_S = 0.5  # the pause between two tries if the node does not answer
 
 
 class WaitNotifier:
@@ -34,20 +34,22 @@ class WaitNotifier:
 
     Args:
         router: the connections of the client.
-        on_refused: called if the node refuses.
+        on_rejected: called if the node refuses.
 
     Attributes:
         refusal: why the node has refused; None if it has not.
     """
 
-    def __init__(self, router: Router, on_refused: Callable[[errors.RaftdError], None]) -> None:
+    def __init__(self, router: Router, on_rejected: Callable[[errors.RaftdError], None]) -> None:
         self._router = router
-        self._on_refused = on_refused
+        self._on_rejected = on_rejected
         self._address = os.environ.get("RAFTCTL_ADDRESS", "")
         self._is_task = bool(self._address and attempt_token())
-        self._token = ""  # of the attempt that `_declaring` is about; a client can be kept for later attempts
-        self._count = 0
-        self._declaring: asyncio.Task[None] | None = None
+        self._token = (
+            ""  # of the attempt that `_declare_task` is about; a client can be kept for later attempts
+        )
+        self._wait_count = 0
+        self._declare_task: asyncio.Task[None] | None = None
         self.refusal: errors.RaftdError | None = None
         self._has_calls = False
 
@@ -64,16 +66,16 @@ class WaitNotifier:
 
         If it is the first reason, tell the node that the task waits.
         """
-        self._count += 1
-        if self._is_task and (self._declaring is None or self._token != attempt_token()):
+        self._wait_count += 1
+        if self._is_task and (self._declare_task is None or self._token != attempt_token()):
             self.close()
             self.refusal, self._token = None, attempt_token()
-            self._declaring = asyncio.create_task(self._declare())
+            self._declare_task = asyncio.create_task(self._declare())
 
     def end(self) -> None:
         """Remove a reason for waiting. If none is left, tell the node soon that the task does not wait any more."""
-        self._count -= 1
-        if self._declaring is not None and not self._count:
+        self._wait_count -= 1
+        if self._declare_task is not None and not self._wait_count:
             asyncio.get_running_loop().call_later(LINGER_S, self._stop_if_done)
 
     def begin_calls(self) -> None:
@@ -95,12 +97,12 @@ class WaitNotifier:
 
     def close(self) -> None:
         """Tell the node that the task which runs this program does not wait for other tasks any more."""
-        if self._declaring is not None:
-            self._declaring.cancel()
-            self._declaring = None
+        if self._declare_task is not None:
+            self._declare_task.cancel()
+            self._declare_task = None
 
     def _stop_if_done(self) -> None:
-        if not self._count:
+        if not self._wait_count:
             self.close()
 
     async def _declare(self) -> None:
@@ -116,13 +118,13 @@ class WaitNotifier:
                 while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # no event exists
                     await asyncio.sleep(LINGER_S)
             except aio.AioRpcError as error:
-                found = from_rpc_error(error, self._address)
-                if not isinstance(found, errors.Unavailable | errors.Unauthenticated | errors.StaleToken):
-                    self.refusal = found
-                    self._on_refused(found)
+                failure = from_rpc_error(error, self._address)
+                if not isinstance(failure, errors.Unavailable | errors.Unauthenticated | errors.StaleToken):
+                    self.refusal = failure
+                    self._on_rejected(failure)
                     return
             finally:
                 call.cancel()
             if self._token == attempt_token():
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             self._token = attempt_token()

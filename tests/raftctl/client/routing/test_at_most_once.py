@@ -97,7 +97,7 @@ async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connec
         await client.admin.settings()
         cluster.stop("n1")
         cluster.lead("n2")
-        channel = client._sender.router.stubs(cluster.nodes["n1"].address)._small
+        channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
         await eventually(lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "it is closed")
         await client.admin.set_settings({"max_queue": 7})
         assert cluster.asked("SetSettings") == 1
