@@ -1,10 +1,10 @@
-"""The input of a named ``map``: its function and all arguments in a few blobs, and how a task finds its call in them.
+"""The input format of a named ``map``: the function and all arguments, packed into a few blobs.
 
-The blobs are one sequence of bytes. A *span* is an offset and a length in it. A pickle is stored as its pieces,
-followed by their spans; equal pieces are stored once, because many calls may have the same large argument. A table at
-the end has the span of each such list: first that of the function, then one for each call.
+The blobs form one byte sequence, addressed by *spans* (offset and length). Each pickle is stored as its pieces,
+followed by a list of their spans. Pieces are deduplicated, because many calls may share a large argument. A trailing
+table holds the span of each list: first the function's, then one per call.
 
-The processes that run tasks import this module too, so importing it must be quick.
+Task processes also import this module, so it must stay cheap to import.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from raftctl.client.parts import PART_BYTES
 from raftd.tasks.pickle_parts import part_of
 
 MAX_BLOBS = 32
-"""Each message about a task lists all of its blobs, so there must be few."""
+"""Kept small because every message about a task lists all its blobs."""
 
 _SPAN = struct.Struct("<QQ")
 
 
 class MapInput:
-    """Collects pickles: first the function, then the arguments of each call."""
+    """Packs pickles into blobs: first the function, then each call's arguments."""
 
     def __init__(self) -> None:
         self._offsets: dict[bytes, int] = {}
@@ -44,7 +44,7 @@ class MapInput:
         return _SPAN.pack(self._offsets[piece], len(piece))
 
     def finish(self) -> tuple[bytes, dict[str, bytes]]:
-        """Return the payload for all tasks, and the blobs by digest."""
+        """Return the payload that all tasks share, and the blobs by digest."""
         table, _ = _SPAN.unpack(self._put(b"".join(self._table)))
         blob_bytes = max(PART_BYTES, self._size_bytes // MAX_BLOBS + 1)
         digests, blobs = {}, {}
@@ -57,7 +57,7 @@ class MapInput:
 
 @lru_cache(maxsize=3)  # for the function, the table and the arguments
 def _read_small_blob(digest: str) -> bytes | None:
-    """Return the bytes of a blob; None if it is large. Asking the node each time would slow down short calls."""
+    """Return a blob's contents, or None if it is large. Cached, because a node request would slow down short calls."""
     from raftd.tasks.context import current_context
 
     path = current_context().input(digest)
@@ -65,7 +65,7 @@ def _read_small_blob(digest: str) -> bytes | None:
 
 
 def run_row(digests: Mapping[int, str], table: int) -> Any:
-    """Run the call with the index of this task. `digests` are the blobs by offset, and `table` is an offset."""
+    """Run the call at this task's array index. `digests` maps offsets to blobs; `table` is the span table's offset."""
     from raftd.tasks.context import current_context
     from raftd.tasks.main_program import load
 

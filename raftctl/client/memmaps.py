@@ -1,6 +1,6 @@
-"""Pickles an ``np.memmap``, or a view of one, as the name of its file, so that joblib's calls can write into it.
+"""Pickles an ``np.memmap``, or a view of one, by file name, so that joblib calls can write to it.
 
-joblib has such code, too. But it is private, and it gives wrong values for transposed and reversed views.
+joblib's own implementation is private, and returns wrong values for transposed and reversed views.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ _READ_ONLY_HINT = (
 
 
 def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
-    """Share the memmaps of the calls that are pickled in this block. Refuse a writable one that cannot be shared."""
+    """Share the memmaps in calls pickled within this block. Reject writable ones that cannot be shared."""
     return using(_make_reducers(is_local=is_local, is_result=False))
 
 
 def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
-    """Run a batch on the cluster. Share the memmaps in its results if possible; otherwise they become copies."""
+    """Run a joblib batch in a task. Memmaps in its results are shared where possible, and copied otherwise."""
     return WithReducers(batch(), _make_reducers(is_local=is_local, is_result=True))
 
 
@@ -41,7 +41,7 @@ def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
     root = array
     while root is not None and not isinstance(base := getattr(root, "base", None), mmap.mmap):
         root = base
-    # With the mode "c", the file lacks what this process has written.
+    # In copy-on-write mode ("c"), this process's writes are not in the file.
     if getattr(root, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
         return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     path = os.fspath(root.filename or "")
@@ -62,7 +62,7 @@ def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
 
 
 def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:
-    import numpy as np  # not at the top, because joblib works without it
+    import numpy as np  # imported lazily: joblib does not require NumPy
 
     if os.stat(path).st_ino != inode:
         raise InvalidArguments(
@@ -76,6 +76,6 @@ def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[s
 
 
 def _set_read_only(array: Any, state: Any) -> None:
-    """Finish a copy. A write into it must fail as in the original, or it would be lost without an error."""
+    """Restore a copy as read-only, so that writes fail as they would on the original instead of being silently lost."""
     array.__setstate__(state)
     array.flags.writeable = False

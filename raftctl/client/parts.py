@@ -1,12 +1,12 @@
-"""Large calls are sent in parts, and equal parts of several calls are stored only once.
+"""Splits large pickled calls into content-addressed parts, which are deduplicated across calls.
 
-Example: a function uses a global table of 40 MB, and a program calls it a thousand times. Each pickled call contains
-the whole table, because the program may change it between two calls. But its bytes are the same each time, so only the
-first call stores them in the cluster. The other calls refer to them by digest. Each call unpickles its own copy.
+Suppose a function uses a 40 MB global table and is called a thousand times. Every pickle includes the table, because
+the program may modify it between calls. While its bytes are unchanged, only the first call uploads them; the others
+refer to them by digest. Each call still unpickles its own copy.
 
-The parts follow from how Python writes a pickle: it writes large values such as arrays one by one, and everything else
-in pieces of 64 KiB. So equal values mostly give equal parts, wherever they are in a call: in a global variable, in the
-object of a method, or among the arguments.
+Part boundaries follow the pickler's writes: large values such as arrays are written individually, and everything else
+in 64 KiB pieces. Equal values therefore usually produce equal parts, whether they occur in a global variable, a bound
+method's instance or an argument.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from raftd.scheduler.state.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import Part, part_of
 
 PART_BYTES = 4 * 1024 * 1024
-"""Smaller pieces of a pickle are joined to parts of this size."""
+"""The target size when small pieces are coalesced into a part."""
 
 MAX_PARTS = 100
-"""If a pickle would have more parts, they are larger. Between each two there can be a small one."""
+"""The part size grows to stay within this count, not counting the small parts that can lie between large ones."""
 
 PAYLOAD_BYTES = 64 * 1024
-"""Small parts are sent with the submission, up to this size in total. The others are stored as blobs."""
+"""The total size of the small parts that are inlined in the submission. The rest are stored as blobs."""
 
 Step: TypeAlias = bytes | str
-"""A part of a pickle, or the digest of the blob that contains it."""
+"""An inline part of a pickle, or the digest of the blob that holds it."""
 
 
 class PickledCall(NamedTuple):
-    """A pickled call.
+    """A pickled call, possibly split into parts.
 
     Attributes:
-        steps: the pickle, in order.
-        parts: the parts that must be stored as blobs, by digest.
-        size_bytes: the size of the whole call.
+        steps: the pickle's parts, in order.
+        parts: the parts to upload as blobs, by digest.
+        size_bytes: the total size.
         by_name: see `pickling.dump_pieces`.
     """
 
@@ -49,14 +49,14 @@ class PickledCall(NamedTuple):
     by_name: bool = False
 
     def payload(self) -> bytes:
-        """Return the payload of the call's task. It has at most `INLINE_BYTES`."""
+        """Return the task payload, which never exceeds `INLINE_BYTES`."""
         match self.steps:
             case [bytes(data)]:
                 return data
         return pickling.dump_call(call_in_parts, (self.steps,), {})
 
     def count_new_bytes(self) -> int:
-        """Return the size of the call, without the parts that were counted for earlier calls."""
+        """Return the call's size, excluding parts already counted for earlier calls."""
         new_bytes = sum(len(step) for step in self.steps if isinstance(step, bytes))
         for part in self.parts.values():
             if not part.is_counted:
@@ -65,11 +65,11 @@ class PickledCall(NamedTuple):
         return new_bytes
 
     def with_values(self, values: Sequence[Any]) -> PickledCall:
-        """Return the call with the values of the futures among its arguments."""
+        """Return a call in which these results replace the future arguments."""
         return self._wrap(call_with_values, self.steps, values)
 
     def passed_to(self, runner: Any, *args: Any) -> PickledCall:
-        """Return a call of `runner`. It gets a function that unpickles this call, and then `args`."""
+        """Return the call ``runner(load, *args)``, where ``load()`` unpickles this call."""
         return self._wrap(runner, partial(_load, self.steps), *args)
 
     def _wrap(self, fn: Any, *args: Any) -> PickledCall:
@@ -83,7 +83,7 @@ NO_CALL = PickledCall([b""], {}, 0)
 def pickle_call(
     fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
 ) -> PickledCall:
-    """Pickle a call. If it is large, split it into parts. See `pickling.dump_pieces` for `by_name`."""
+    """Pickle a call, splitting it into parts if it is large. See `pickling.dump_pieces` for `by_name`."""
     pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name)
     size_bytes = sum(map(len, pieces))
     if size_bytes <= INLINE_BYTES:
@@ -103,7 +103,7 @@ def pickle_call(
 
 
 def _coalesce(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:
-    """Join small pieces to parts. The first and the last piece differ most often between calls, so keep them apart."""
+    """Coalesce small pieces into parts. The first and last pieces vary most between calls, so they stay separate."""
     batch: list[bytes] = []
     size_bytes = 0
     for index, piece in enumerate(pieces):
@@ -118,7 +118,7 @@ def _coalesce(pieces: Sequence[bytes], part_bytes: int) -> Iterator[bytes]:
             size_bytes += len(piece)
 
 
-# --- in the task ------------------------------------------------------------------------------------------------------
+# --- task side --------------------------------------------------------------------------------------------------------
 
 
 def call_in_parts(steps: Sequence[Step]) -> Any:
@@ -128,7 +128,7 @@ def call_in_parts(steps: Sequence[Step]) -> Any:
 
 
 def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
-    """Run a pickled call whose arguments contain `FutureValue`s."""
+    """Run a pickled call, replacing each `FutureValue` argument with its entry in `values`."""
     fn, args, kwargs = _load(steps)
 
     def resolve(argument: Any) -> Any:
@@ -151,7 +151,7 @@ def _load(steps: Sequence[Step]) -> Any:
 
 
 class _ChainedReader(io.RawIOBase):
-    """Several files as one. So large values are copied only once, from the file of a blob to their place in memory."""
+    """Reads several files as one stream, so that large values are copied only once, from blob file to memory."""
 
     def __init__(self, files: Iterator[io.BytesIO | io.FileIO]) -> None:
         self._files = files

@@ -1,11 +1,12 @@
-"""Pickled calls and their results: their format in tasks of the kind ``python``, and the pickling itself.
+"""Serialization of calls and results for ``python`` tasks.
 
-A call is the pickled tuple ``(function, args, kwargs)``. The task's first argument is the minor version of Python,
-because pickled code does not run on another one. A result is the pickled value, or ``(exception, traceback as
-text)``. After an exception, the last lines follow that the function has printed.
-Unpickling a result can run any code. The client accepts this, because it has sent the function itself.
+A call is the pickled tuple ``(function, args, kwargs)``. The task's first argument is the Python minor version, because
+pickled code is not portable between versions. A result is either the pickled return value, or the pickled pair
+``(exception, formatted traceback)`` followed by the last lines of the function's output.
 
-The processes that run tasks import this module too, so importing it must be quick.
+Unpickling a result can run arbitrary code. The client accepts this because it submitted the function itself.
+
+Task processes also import this module, so it must stay cheap to import.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from raftctl.client.errors import ResultUnreadable
 from raftd.scheduler.state.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import known_part
 
-MAX_NAME_CHARS = 100  # characters
+MAX_NAME_CHARS = 100
 
 
 class RemoteTraceback(Exception):
-    """The traceback of an exception that was raised on the cluster; it is the exception's ``__cause__``."""
+    """The traceback of an exception raised on the cluster, attached as that exception's ``__cause__``."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -39,52 +40,47 @@ class RemoteTraceback(Exception):
 
 
 def load_value(task_id: str, data: bytes) -> Any:
-    """Unpickle the result of a call.
-
-    Raises:
-        ResultUnreadable: this process cannot unpickle it.
-    """
+    """Unpickle a call's return value. Raises ResultUnreadable if this process cannot load it."""
     return _unpickle(task_id, partial(pickle.loads, data))
 
 
 def _unpickle(task_id: str, load: Callable[[], Any]) -> Any:
     try:
         return load()
-    except (Exception, SystemExit) as error:  # this can import modules and run code of the user's classes
+    except (Exception, SystemExit) as error:  # unpickling imports modules and runs user code
         raise ResultUnreadable(
             f"the result of {task_id} cannot be unpickled here: {type(error).__name__}: {error}"
         ) from error
 
 
 class _PlainUnpickler(pickle.Unpickler):
-    """Unpickles only built-in types such as numbers and lists, because other types could execute any code."""
+    """An unpickler restricted to built-in types, because any other type could run arbitrary code."""
 
     def find_class(self, module_name: str, global_name: str, /) -> Any:
         raise pickle.UnpicklingError(f"{module_name}.{global_name} is not a built-in type")
 
 
 def load_plain(data: bytes) -> Any:
-    """Unpickle a result that consists of built-in types only. This is quick, and runs no code of the user.
+    """Unpickle a result that contains only built-in types. This is fast and runs no user code.
 
     Raises:
-        Exception: the value is of another type, or damaged.
+        Exception: the pickle contains another type, or is corrupt.
     """
     return _PlainUnpickler(io.BytesIO(data)).load()
 
 
 def load_error(task_id: str, data: bytes) -> BaseException:
-    """Return the exception that a call raised. Its ``__cause__`` contains the traceback from the cluster.
+    """Unpickle the exception that a call raised.
 
-    `data` is the pickled exception and traceback, and then the last lines that the function has printed. They become a
-    note, which Python shows below the exception.
+    The remote traceback becomes its ``__cause__``, and the output that follows the pickle becomes an exception note.
 
     Raises:
-        ResultUnreadable: this process cannot unpickle it.
+        ResultUnreadable: this process cannot unpickle the exception.
     """
     stream = io.BytesIO(data)
     match _unpickle(task_id, partial(pickle.load, stream)):
         case (BaseException() as error, str(text)):
-            # Do not use `raise ... from` or `add_note`: the class may refuse that its attributes are set.
+            # Avoid `raise ... from` and `add_note`: the class may forbid attribute assignment.
             object.__setattr__(error, "__cause__", RemoteTraceback(text))
             if output := stream.read().decode(errors="replace").rstrip():
                 title = f"{task_id} printed before it failed (all of it: raftctl logs {task_id}):"
@@ -97,16 +93,13 @@ def load_error(task_id: str, data: bytes) -> BaseException:
 
 @dataclass(frozen=True, slots=True)
 class FutureValue:
-    """Stands for a future among the arguments of a call.
-
-    The results of all these futures are sent as a list, and `number` is the position in this list.
-    """
+    """A placeholder for a future passed as an argument. `number` indexes the list of results sent with the call."""
 
     number: int
 
 
 def function_name(fn: Callable[..., Any]) -> str:
-    """Return the name of the called function, which ``raftctl`` shows as the task's name."""
+    """Return a callable's name, for use as the task name."""
     while isinstance(fn, partial):
         fn = fn.func
     return str(getattr(fn, "__name__", type(fn).__name__))[:MAX_NAME_CHARS]
@@ -115,17 +108,15 @@ def function_name(fn: Callable[..., Any]) -> str:
 # --- pickling calls ---------------------------------------------------------------------------------------------------
 
 
-# cloudpickle takes 25 us for a function of the main program, more than everything else that a client does for a call.
-# The pickled function can be used again if nothing in it can have changed. This is the case if its defaults, its
-# closure and the global variables that it uses are constants, such as numbers, texts and modules. The arguments must be
-# of built-in types. All other calls are pickled with cloudpickle each time.
+# cloudpickle takes 25 us for a function in `__main__`, more than all other client work for a call, so the pickled
+# function is cached. That is safe if its defaults, closure and referenced globals are all constants, such as numbers,
+# strings and modules, and the arguments are of built-in types. All other calls go through cloudpickle every time.
 
-# Parts of the pickle format. The functions below need them to join two pickles.
-_PROTOCOL = pickle.HIGHEST_PROTOCOL  # cloudpickle uses it too
-_FRAME = b"\x95"  # begins a frame; its length follows in 8 bytes. Short pickles have no frames
-_PAIR = b"\x86\x94."  # the end of a pickled pair, which means: make a tuple of two, remember it, stop
-# The end of a pickled tuple of three. It can replace `_PAIR` in a frame of a pickle: both are equally long, so the
-# length at the beginning of the frame stays correct.
+# Pickle format details, needed to splice two pickles together.
+_PROTOCOL = pickle.HIGHEST_PROTOCOL  # same as cloudpickle
+_FRAME = b"\x95"  # FRAME, followed by an 8-byte length; short pickles are unframed
+_PAIR = b"\x86\x94."  # TUPLE2, MEMOIZE, STOP
+# TUPLE3, MEMOIZE, STOP. It is as long as `_PAIR`, so substituting it keeps the frame length valid.
 _TRIPLE = b"\x87\x94."
 
 _ATOMIC_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
@@ -137,24 +128,24 @@ class _NotPlainError(Exception):
 
 
 class _PlainPickler(pickle.Pickler):
-    """Pickles only values of built-in types."""
+    """A pickler restricted to built-in types."""
 
     def reducer_override(self, value: object, /) -> Any:
         raise _NotPlainError
 
 
 class _PickledFunction(NamedTuple):
-    """A pickled function. It stands for all functions with this code and equal contents, such as a lambda in a loop.
+    """A cached function pickle, valid for any function with the same code and contents, such as a lambda in a loop.
 
     Attributes:
-        names: the global variables that the code may use.
-        module_count: how many modules were loaded when the function was pickled. The pickle lists the loaded submodules
-            of each package that the function uses. So if this number changes, the function must be pickled again.
-        by_value: the modules whose functions are pickled like those of the main program. The user can add more.
-        by_value_count: how many these were when the function was pickled.
-        contents: everything else in the pickle, to detect changes; None if changes cannot be detected.
-        data: the pickle, without its last byte, which means "stop".
-        memo: the objects in the pickle, by number; the pickled arguments can refer to them.
+        names: the globals that the code may reference.
+        module_count: the size of ``sys.modules`` at pickling time. A change invalidates the pickle, which lists the
+            loaded submodules of each package that the function uses.
+        by_value: the modules whose functions are pickled by value. Users can register more.
+        by_value_count: their number at pickling time.
+        contents: everything else in the pickle, for change detection; None if changes cannot be detected.
+        data: the pickle without its final STOP opcode.
+        memo: the pickler's memo, which the pickled arguments may refer to.
     """
 
     code: CodeType
@@ -168,19 +159,19 @@ class _PickledFunction(NamedTuple):
 
 
 class _FunctionCache:
-    """Stores the function that was pickled last."""
+    """Holds the most recently pickled function."""
 
     last: _PickledFunction | None = None
 
 
 class _PieceWriter:
-    """The file to which a call is pickled. It keeps what is written in pieces, because some may be large."""
+    """A file-like pickle target that keeps each write as a separate piece, because some may be large."""
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
 
     def write(self, data: Any) -> int:
-        """Append a piece. It may be the memory of an array, so copy it, unless an earlier call has an equal copy."""
+        """Append a piece. It may alias an array's memory, so copy it or reuse an earlier call's identical copy."""
         if type(data) is not bytes:
             view = pickle.PickleBuffer(data).raw()
             data = bytes(view) if (part := known_part(view)) is None else part.data
@@ -189,9 +180,9 @@ class _PieceWriter:
 
 
 def dump_call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-    """Return the pickled tuple ``(fn, args, kwargs)``.
+    """Pickle ``(fn, args, kwargs)``.
 
-    The pickle contains the functions and classes of the main program, but only the names of those in modules.
+    Functions and classes from ``__main__`` are pickled by value, and those from other modules by reference.
     """
     return b"".join(dump_pieces(fn, args, kwargs))
 
@@ -199,16 +190,15 @@ def dump_call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, A
 def dump_pieces(
     fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
 ) -> list[bytes]:
-    """Return the same as `dump_call`, but in pieces: large values such as arrays are pieces of their own.
+    """Like `dump_call`, but return the pickle in pieces. Each large value, such as an array, is a separate piece.
 
     Args:
-        by_name: write only names for the main program, too, because the interpreter has imported its file.
+        by_name: also pickle ``__main__`` by reference, because the remote interpreter has imported the main file.
     """
     if not by_name and type(fn) is FunctionType and (function := _pickle_function(fn)).contents is not None:
         buffer = io.BytesIO()
         pickler: Any = _PlainPickler(buffer, _PROTOCOL)
-        # The function and the arguments become one pickle. So the arguments can refer to objects that the function
-        # contains, which `memo` lists.
+        # The function and the arguments are spliced into one pickle, so they must share a memo.
         pickler.memo = function.memo
         try:
             pickler.dump((args, kwargs))
@@ -221,15 +211,15 @@ def dump_pieces(
 
 
 def dump_arguments(args: tuple[Any, ...], *, by_name: bool) -> list[bytes]:
-    """Return only the pickled arguments of a call, in pieces. See `dump_pieces` for `by_name`."""
+    """Pickle only a call's arguments, in pieces. See `dump_pieces` for `by_name`."""
     if _ATOMIC_TYPES.issuperset(map(type, args)):
         return [pickle.dumps(args, _PROTOCOL)]  # creating a pickler takes ten times as long
     return dump_value(args, by_name)
 
 
 def dump_value(value: object, by_name: bool) -> list[bytes]:
-    """Return a pickled value. Large texts and arrays in it are pieces of their own."""
-    from raftd.tasks.pickles import CallPickler, NamePickler  # not at the top, because it loads cloudpickle
+    """Pickle a value in pieces. Each large string or array is a separate piece."""
+    from raftd.tasks.pickles import CallPickler, NamePickler  # imported lazily: it loads cloudpickle
 
     writer = _PieceWriter()
     (NamePickler if by_name else CallPickler)(writer).dump(value)
@@ -237,7 +227,7 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
 
 
 def _pickle_function(fn: FunctionType) -> _PickledFunction:
-    """Return the pickled function. If the last call had an equal function, return the pickle of that function."""
+    """Pickle a function, reusing the cached pickle if it is still valid."""
     last, module_count = _FunctionCache.last, len(sys.modules)
     if (
         last is not None
@@ -269,18 +259,18 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
 
 
 def _strip_header(data: bytes) -> bytes:
-    """Return a pickle without its header: the protocol number, and the length of the first frame."""
+    """Strip the protocol marker and the first frame header from a pickle."""
     return data[11:] if data[2:3] == _FRAME else data[2:]
 
 
 def _referenced_names(code: CodeType) -> set[str]:
-    """Return the names that this code and the functions in it look up, among them those of global variables."""
+    """Return the names that a code object and its nested functions look up: a superset of their globals."""
     nested_code = (const for const in code.co_consts if isinstance(const, CodeType))
     return set(code.co_names).union(*map(_referenced_names, nested_code))
 
 
 def _iter_contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
-    """Yield what cloudpickle includes in the pickle of a function, except the function's code."""
+    """Yield everything that cloudpickle stores for a function, except its code."""
     yield from (fn.__name__, fn.__qualname__, fn.__module__, fn.__doc__, fn.__defaults__, fn.__kwdefaults__)
     yield fn.__dict__ or None
     for name in names:
@@ -295,19 +285,19 @@ def _iter_contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
 def _cell_value(cell: CellType) -> Any:
     try:
         return cell.cell_contents
-    except ValueError:  # the program has not assigned a value to this variable yet
+    except ValueError:  # the variable is still unbound
         return _ABSENT
 
 
 def _is_constant(value: object) -> bool:
-    """Return whether a value can never change, so that its pickle stays valid."""
+    """Return whether a value is immutable, so that its pickle stays valid."""
     match value:
         case tuple():
             return type(value) is tuple and all(map(_is_constant, value))
         case ModuleType():
             return sys.modules.get(value.__name__) is value
         case BuiltinFunctionType():
-            # A function such as `math.sin` belongs to a module. `[].append` belongs to a list, which can change.
+            # `math.sin` is bound to a module, but `[].append` is bound to a mutable list.
             return isinstance(value.__self__, ModuleType)
         case type():
             return value.__module__ == "builtins"

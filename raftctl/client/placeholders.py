@@ -77,7 +77,7 @@ _LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: li
 
 
 def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
-    """Return those of the `placeholders` for these names that are in one of the texts."""
+    """Return the `placeholders` for these parameter names that occur in any of the strings."""
     definitions = placeholders(names)
     return {
         placeholder: definitions[placeholder]
@@ -158,9 +158,9 @@ def validate_separators(args: Sequence[str]) -> None:
 
 
 def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> None:
-    """Raise InvalidRequest if a value would lead out of the directory with which a path such as ``logs/{}`` begins.
+    """Raise InvalidRequest if an array value would escape the leading directory of a template such as ``logs/{}``.
 
-    If the path begins with a placeholder, the user wants the values to choose the directory.
+    A template that starts with a placeholder is exempt: its values are meant to select the directory.
     """
     if array is None or placeholder_regex(tuple(placeholders(array.names))).match(path):
         return
@@ -171,8 +171,8 @@ def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> No
         if name in columns
     }
     unsafe_values = [text for texts in choices.values() for text in texts if ".." in text.split("/")]
-    # Values can also add up to `..`, as in `{a}{b}`. Only the dots and slashes at their ends matter for that, so few
-    # combinations need to be tried.
+    # Values can also combine into `..`, as in `{a}{b}`. Only their leading and trailing dots and slashes matter, which
+    # keeps the number of combinations small.
     shapes = [{re.sub(r"(?s)[^./](.*[^./])?", "x", text) for text in texts} for texts in choices.values()]
     for combination in product(*shapes):
         filled = path

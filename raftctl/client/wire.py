@@ -1,7 +1,7 @@
-"""Conversion between the values of the SDK and the messages of ``protos/``.
+"""Conversion between SDK models and protobuf messages.
 
-A `ProtoMapper` converts most fields; the functions here handle the others. If a newer node sends a state that this
-version does not know, it becomes "unknown" and is not an error.
+`ProtoMapper` converts most fields, and the functions here handle the rest. An unrecognized state from a newer node
+decodes as "unknown" instead of raising.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftd.scheduler.state.model import Needs
 from raftd.scheduler.state.resources import check_max_running, new_needs
 from raftd.wire.proto_mapper import ProtoMapper
 
-# The module `surroundings` adds the environment to the message in another way, so that its values are not in the log.
+# `runtime_env` attaches the environment separately, to keep its values out of the Raft log.
 _SUBMISSION = ProtoMapper(
     m.Submission,
     pb.Submission,
@@ -61,20 +61,20 @@ _ENCODING_ERRORS = (
     KeyError,
     TypeError,
     ValueError,
-)  # raised when a value does not fit into its field
+)  # a value does not fit its field
 
 
 _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
 def encode_submission(submission: m.Submission) -> pb.Submission:
-    """Convert a submission to a message, without the environment of its task (see `surroundings`).
+    """Validate and encode a submission, without its runtime environment (see `runtime_env`).
 
-    Arguments of the form ``blob:DIGEST`` are added to its files, so that the cluster keeps these blobs.
+    ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs.
 
     Raises:
-        InvalidRequest: a value cannot be sent.
-        TypeError: it is not a submission.
+        InvalidRequest: a field is invalid.
+        TypeError: the argument is not a `Submission`.
     """
     if not isinstance(submission, m.Submission):
         raise submission_type_error(submission)
@@ -126,12 +126,7 @@ def _add_resources(submission: m.Submission, message: pb.Submission) -> None:
 
 
 def submission_type_error(value: object, *args: object) -> TypeError:
-    """Return the error for a call of ``submit`` with something else, which says what to call instead.
-
-    Args:
-        given: the first argument.
-        others: the further arguments.
-    """
+    """Return the error for ``submit(value, *args)`` with anything but one `Submission`, suggesting the right call."""
     if callable(value):
         arguments = (getattr(value, "__name__", reprlib.repr(value)), *map(reprlib.repr, args))
         return TypeError(f"submit does not call functions; try: call({', '.join(arguments)})")
@@ -142,12 +137,12 @@ def submission_type_error(value: object, *args: object) -> TypeError:
 
 
 def task_count(message: pb.Submission) -> int:
-    """Return how many tasks a submission asks for."""
+    """Return the number of tasks in a submission."""
     return _ARRAY.from_message(message.array).size if message.HasField("array") else 1
 
 
 def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
-    """Return an error that names the invalid field. Test each field, because protobuf's error may not name one."""
+    """Return an error that names the invalid field. Protobuf's error may not, so encode each field separately."""
     for field in fields(submission):
         value = getattr(submission, field.name)
         try:
@@ -164,11 +159,7 @@ def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
 
 
 def encode_graph(graph: m.Graph) -> pb.Graph:
-    """Convert a graph to a message. The graph must have a request id.
-
-    Raises:
-        InvalidRequest: a value cannot be sent.
-    """
+    """Validate and encode a task graph, which must have a request id. Raises InvalidRequest for an invalid field."""
     validate_name(graph.name)
     try:
         message = _GRAPH.to_message(graph)
@@ -183,12 +174,12 @@ def encode_graph(graph: m.Graph) -> pb.Graph:
 
 
 def encode_state(state: m.TaskState | str) -> pb.TaskState.ValueType:
-    """Return the number that messages use for a state."""
+    """Return the protobuf enum value for a task state."""
     return pb.TaskState.Value(f"TASK_STATE_{coerce_argument('tasks', 'states', state, m.TaskState).name}")
 
 
 def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
-    """Convert the reply to one submission to an `Accepted` or an error."""
+    """Decode a submission reply into an `Accepted` or an error."""
     if reply.WhichOneof("reply") == "refusal":
         return decode_refusal(reply.refusal)
     accepted = reply.accepted
@@ -212,7 +203,7 @@ def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
 
 
 def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
-    """Return the ids that a submission got. If it was refused, raise the error."""
+    """Decode a submission reply, raising its error if it was rejected."""
     result = decode_reply(reply)
     if isinstance(result, Exception):
         raise result
@@ -220,36 +211,36 @@ def unwrap_reply(reply: pb.SubmitReply) -> m.Accepted:
 
 
 def canonical_id(ident: str, prefix: str) -> str:
-    """Return an id in the form that nodes use in their answers: ``t17`` for ``17`` and ``t017``."""
+    """Normalize an id to the form that nodes return: ``17`` and ``t017`` become ``t17``."""
     digits = ident.removeprefix(prefix)
     return f"{prefix}{int(digits)}" if digits.isdecimal() and len(digits) <= 18 else ident
 
 
 def decode_refusal(message: pb.Refusal) -> RaftdError:
-    """Convert the refusal of one item of a batch to an error."""
+    """Decode the rejection of one batch item into an error."""
     return from_code(message.code, message.message, getattr(message, "try"))
 
 
 def decode_affected(reply: pb.Affected) -> m.Affected:
-    """Return what a request such as `Cancel` did to one task or job."""
+    """Decode the effect of a request such as `Cancel` on one task or job."""
     error = decode_refusal(reply.refusal) if reply.HasField("refusal") else None
     return _AFFECTED.from_message(reply, error=error)
 
 
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:
-    """Return how many records a purge deleted, and why it did not delete others."""
+    """Decode the number of purged records, and the errors for those that were not purged."""
     return m.Purged(
         message.purged_count, tuple((item.id, decode_refusal(item.refusal)) for item in message.refused)
     )
 
 
 def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
-    """Return a task with its attempts; `read` says how fresh the answer is."""
+    """Decode a task and its attempts. `read` describes the freshness of the response."""
     return _TASK.from_message(message, read=read)
 
 
 def reject_hidden(*tasks: m.Task) -> None:
-    """Raise `Refused` for tasks of other owners. Their results and files would look empty."""
+    """Raise `Refused` for other owners' redacted tasks, whose results and files would appear empty."""
     for task in tasks:
         if task.hidden:
             raise Refused(
@@ -259,7 +250,7 @@ def reject_hidden(*tasks: m.Task) -> None:
 
 
 def reject_schedule(task: m.Task) -> None:
-    """Raise `InvalidRequest` for a schedule, because a wait for its end or its result would go on for ever."""
+    """Raise `InvalidRequest` for an active schedule, because waiting for it would block forever."""
     if task.schedule is not None and not task.state.terminal:
         run = task.schedule.last_run
         raise InvalidRequest(
@@ -269,18 +260,18 @@ def reject_schedule(task: m.Task) -> None:
 
 
 def decode_tasks(page: pb.ListResponse) -> list[m.Task]:
-    """Return the tasks of one page of a list."""
+    """Decode one page of a task listing."""
     read = READ_INFO.from_message(page.read)
     return [decode_task(message, read) for message in page.tasks]
 
 
 def decode_job(message: pb.Job, read: pb.ReadInfo) -> m.Job:
-    """Return a job; `read` says how fresh the answer is."""
+    """Decode a job. `read` describes the freshness of the response."""
     return _JOB.from_message(message, read=READ_INFO.from_message(read))
 
 
 def decode_status(message: pb.StatusResponse) -> m.Status:
-    """Return the state of the cluster."""
+    """Decode the cluster status."""
     read = READ_INFO.from_message(message.read)
     return _STATUS.from_message(
         message,
@@ -296,23 +287,19 @@ def decode_status(message: pb.StatusResponse) -> m.Status:
 
 
 def decode_watch_batch(message: pb.WatchResponse) -> m.WatchBatch:
-    """Return the changes of one message, in log order."""
+    """Decode a batch of changes, in log order."""
     return _WATCH_BATCH.from_message(message)
 
 
 def decode_membership(message: admin_pb2.MembersResponse, answered_by: str, *, leads: bool) -> n.Membership:
-    """Return the members, and which node answered."""
+    """Decode the membership as reported by the node `answered_by`."""
     return _MEMBERSHIP.from_message(message, answered_by=answered_by, leads=leads)
 
 
 def decode_raft_event(
     message: admin_pb2.RaftEvent, response: admin_pb2.WatchRaftResponse, shift_ms: float
 ) -> n.RaftEvent:
-    """Return a Raft event of the node that has sent the response.
-
-    Args:
-        shift_ms: is added to its time, because the clock of the node differs from the one of this machine.
-    """
+    """Decode a Raft event from `response`, adding `shift_ms` to its timestamp to correct for clock skew."""
     return _RAFT_EVENT.from_message(
         message,
         node=response.node,

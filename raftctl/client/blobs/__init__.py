@@ -1,1 +1,1 @@
-"""Uploads and downloads: blobs, the files of tasks, and backups. Read `store` first, then `transfer`."""
+"""Uploads and downloads of blobs, task files and backups. Start with `store`, then `transfer`."""

@@ -1,4 +1,4 @@
-"""Receives a backup of the cluster, and writes it to a file."""
+"""Cluster backup downloads."""
 
 from __future__ import annotations
 
@@ -19,27 +19,26 @@ if TYPE_CHECKING:
     from raftd.backup.archive import Checked
 
 IDLE_TIMEOUT_S = 60.0
-"""How long a node may send nothing. It sends an empty piece every few seconds while it prepares the next one."""
+"""The maximum gap between frames. A node sends empty keepalive frames every few seconds while it prepares data."""
 
 
 async def write_backup(
     router: Router, path: Path, request: admin.BackupRequest, idle_s: float, *, force: bool
 ) -> Checked:
-    """Write a backup to a file, which appears only when it is complete, checked and durable.
+    """Download a backup. The file appears atomically, once it is complete, verified and durable.
 
     Args:
-        path: the file.
-        idle_s: try another node if one sends nothing for this many seconds.
-        force: whether to replace a file that is not a backup of this cluster.
+        idle_s: fail over to another node after this many seconds without a frame.
+        force: overwrite `path` even if it is not a backup of this cluster.
 
     Raises:
-        Rejected: the file exists, and may not be replaced.
-        BlobNotFound: no node can send some of the inputs or results.
-        Unavailable: no node has sent the whole backup.
-        StorageError: the backup that the node sent is corrupt.
+        Rejected: the file exists and may not be overwritten.
+        BlobNotFound: some inputs or results are not available on any node.
+        Unavailable: no node sent a complete backup.
+        StorageError: the received backup is corrupt.
         OSError: the file cannot be written.
     """
-    # Not at the top: it is slow to import, and every client imports this module.
+    # Imported lazily: it is slow to import, and every client loads this module.
     from raftd.backup.archive import check_replaceable, create_backup, finish_backup
 
     infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
@@ -70,7 +69,7 @@ def _check_task_records(path: Path) -> None:
 
 
 async def _receive(router: Router, file: BinaryIO, request: admin.BackupRequest, idle_s: float) -> None:
-    failover = Failover(router, rounds=1, prefer="follower")  # the leader has the most to do
+    failover = Failover(router, rounds=1, prefer="follower")  # keep the load off the leader
     while True:
         file.seek(0)
         file.truncate()

@@ -1,7 +1,7 @@
-"""Decides which paths the files of a task may get on this machine.
+"""Maps task output files to safe local paths.
 
-Any submitter can choose the values of a task, and its node chooses the names of its files. So only the user of this
-machine chooses the directory, and `Destination.resolve_path` checks all that the cluster adds to it.
+Task values come from an arbitrary submitter, and file names from the node, so both are untrusted. Only the local user
+chooses the root directory; `Destination.resolve_path` validates every component that the cluster adds.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from raftd.tasks.files import TASK_DIR, is_output
 
 
 class Destination:
-    """The place for the files of one task.
+    """The download location for one task's output files.
 
     Args:
-        root: the directory that the user has chosen. It may contain links and ``..``.
-        below: a path in `root` that was made from the record of the task.
-        values: the texts from the record that are in `subdir`.
-        outputs: the user's patterns, if only the files that match them are wanted.
+        root: the trusted, user-supplied directory. It may contain symlinks and ``..``.
+        subdir: an untrusted path under `root`, derived from the task record.
+        values: the task values that were substituted into `subdir`.
+        outputs: if set, only files that match these user-supplied patterns are downloaded.
 
     Attributes:
-        directory: where the files go, if `resolve_path` allows it.
-        skipped: the names that `resolve_path` has got, and that match none of `outputs`.
-        missing: the patterns that no name has matched.
-        preserve_edits: whether local files that differ from those of the task stay as they are.
-        kept: these files.
+        directory: the target directory, subject to validation by `resolve_path`.
+        skipped: the names that matched none of `outputs`.
+        missing: the patterns that have not matched any name.
+        preserve_edits: whether to keep local files that differ from the task's.
+        kept: the local files preserved that way.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Destination:
 
     @classmethod
     def from_record(cls, into: str, task: Task) -> Destination:
-        """Fill a path such as ``out/run-{}`` from the record of a task. Outside of an array, ``{}`` is its id."""
+        """Expand a template such as ``out/run-{}`` from a task record. Outside an array, ``{}`` is the task id."""
         index = task.array_index or 0
         values = (Value("", task.task_id),) if task.array_index is None else task.values
         pattern = placeholder_regex(tuple(placeholders(tuple(value.name for value in values))))
@@ -68,7 +68,7 @@ class Destination:
     def from_submission(
         cls, into: str, submission: Submission, index: int | None, task_id: str
     ) -> Destination:
-        """Fill `into` and the patterns for output files with the user's own values for an array index."""
+        """Expand `into` and the output patterns with the user's own, trusted values for an array index."""
         values = submission.array.values_at(index or 0) if submission.array else ()
         root, *outputs = (from_utf8(fill(text, index, values)) for text in (into, *submission.outputs))
         if index is None:
@@ -76,16 +76,16 @@ class Destination:
         return cls(task_id, Path(root), outputs=outputs)
 
     def resolve_path(self, name: str) -> Path | None:
-        """Return the path for a file or directory of the task; None if the user has not asked for it.
+        """Return the local path for an output file or directory, or None if it was not requested.
 
         Args:
-            name: as in `Task.output_files`, or such a name followed by that of an entry in its archive. The name of a
-                directory ends with ``/``. A link with the name of a file is replaced, and so is not refused.
+            name: a key of `Task.output_files`, optionally followed by an archive entry name. Directory names end with
+                ``/``. A symlink at a file's own path is allowed, because it is replaced rather than followed.
 
         Raises:
-            PathRefused: the path could lead out of the user's directory.
+            PathRefused: the path could escape the root directory.
         """
-        for text in (*self._values, self._subdir):  # harmless values can add up: `.{}` with `.` is `..`
+        for text in (*self._values, self._subdir):  # safe values can combine: `.{}` with `.` is `..`
             if _is_unsafe_path(text):
                 raise PathRefused(
                     f"the values of {self._task_id} would put {text[:200]!r} into the path of its files, "
@@ -111,7 +111,7 @@ class Destination:
         return self._root / relative
 
     def keep_if_edited(self, path: Path, digest: str) -> bool:
-        """Return whether a local file or link exists with another digest. If so, add it to `kept`."""
+        """Return whether a local file or symlink exists with a different digest, and if so add it to `kept`."""
         if path.is_symlink():
             local_digest = digest_of(os.readlink(bytes(path)))
         elif path.is_file():

@@ -1,4 +1,4 @@
-"""Stores the input files of tasks in the cluster, and downloads the output files of tasks."""
+"""File staging: uploads task inputs and downloads task outputs."""
 
 from __future__ import annotations
 
@@ -59,25 +59,28 @@ _EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 
 @validate_methods()
 class FileTransfers(BlobStore):
-    """The methods of `AsyncClient` for the files of tasks."""
+    """The file staging methods of `AsyncClient`."""
 
     async def upload_files(
         self, *paths: str | os.PathLike[str], array: ArrayRange | range | None = None
     ) -> dict[str, str]:
-        """Store files and directories for a task that reads them. Return the value for `Submission.files`.
+        """Upload input files and directories for a task.
 
-        A program finds copies of the files in its working directory. A file below the current directory keeps its path,
-        such as ``data/a.csv``. Any other file only keeps its name: ``/tmp/b.csv`` becomes ``b.csv``.
+        The task receives copies in its working directory. Files under the current directory keep their relative path,
+        such as ``data/a.csv``. Others keep only their base name: ``/tmp/b.csv`` becomes ``b.csv``.
 
-        The cluster keeps the files at least until this client has submitted a task with them, or is closed.
+        The cluster retains the files at least until this client submits a task that uses them, or is closed.
 
         Args:
-            paths: files, directories with all that they contain, and patterns such as ``*.csv``.
-            array: the `Submission.array` of the task. ``{}`` in a path then stands for the array index, and each task
-                gets only its own file.
+            paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
+            array: the task's `Submission.array`. ``{}`` in a path then expands to the array index, and each task
+                receives only its own file.
+
+        Returns:
+            Digests by file name, for `Submission.files`.
 
         Raises:
-            InvalidRequest: two files have the same name, or there are too many.
+            InvalidRequest: two files have the same name, or there are too many files.
             OSError: a file does not exist or cannot be read.
         """
         array = ArrayRange.of(array) if isinstance(array, range) else array
@@ -85,14 +88,17 @@ class FileTransfers(BlobStore):
         return {name: (await self._upload(without_index(name), path)).digest for name, path in files.items()}
 
     async def upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
-        """Store a Python project for programs that run in it. Return the value for `Submission.files`.
+        """Upload a Python project for tasks to run in.
 
-        The program runs in a copy of the project, with the packages that ``uv.lock`` or ``requirements.txt`` names. A
-        node installs them once, with uv, and keeps them for later tasks.
+        A task runs in a copy of the project, with the dependencies from ``uv.lock`` or ``requirements.txt``. Each node
+        installs them once, with uv, and caches them for later tasks.
 
         Args:
-            directory: if it belongs to a git repository, the files that git ignores are left out; otherwise only
+            directory: the project root. In a git repository, ignored files are excluded; otherwise only ``.git``,
                 ``.venv`` and ``__pycache__`` are.
+
+        Returns:
+            The value for `Submission.files`.
 
         Raises:
             InvalidRequest: the project has no lock file.
@@ -130,19 +136,19 @@ class FileTransfers(BlobStore):
         *,
         check: Callable[[str], None] | None = None,
     ) -> list[Path]:
-        """Write the output files of a task to a directory, and return their paths. Existing files are replaced.
+        """Download a task's output files and return their paths. Existing files are overwritten.
 
         Args:
-            task: a task that has succeeded, as `task` and `wait` return it.
-            directory: created if it does not exist. A file appears there only when it is complete. Do not build this
-                path from `Task.values`: the submitter of the task has chosen them.
-            check: called with the name of each file before it is written. It can raise an exception.
+            task: a successful task, as returned by `task` or `wait`.
+            directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
+                from `Task.values`, which the task's submitter controls.
+            check: called with each file name before the file is written. It may raise to abort the download.
 
         Raises:
-            PathRefused: the name of a file is absolute, contains ``..``, or passes through a link in `directory`.
-            BlobNotFound: no node has a file any more.
-            BlobDamaged: a file does not have the size and the digest that `task` names.
-            NotInBackup: the cluster was made from a backup without the files.
+            PathRefused: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
+            BlobNotFound: a file is no longer stored on any node.
+            BlobDamaged: a file does not match the size and digest recorded in `task`.
+            NotInBackup: the cluster was restored from a backup that omitted the files.
             OSError: a file cannot be written.
         """
         wire.reject_hidden(task)
@@ -159,7 +165,7 @@ class FileTransfers(BlobStore):
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
         keep_local = destination.keep_if_edited if destination.preserve_edits else None
-        # Archives come first, so that none replaces a file whose digest is in the record.
+        # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with task_error_context(task.task_id):
                 await self._download(task, name, targets[name], prepare, keep_local)
@@ -176,13 +182,13 @@ class FileTransfers(BlobStore):
         ref = task.output_files[name]
         if keep_local and not name.endswith("/") and await asyncio.to_thread(keep_local, target, ref.digest):
             return
-        await self.blob_stat(ref.digest)  # its error says why a blob is gone
+        await self.blob_stat(ref.digest)  # for its error, which explains why a blob is missing
         await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
         if not name.endswith("/"):
             with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns) as file:
                 await self._receive(ref, file)
             return
-        with TemporaryFile() as archive:  # it has no name, so nothing is left if this process is killed
+        with TemporaryFile() as archive:  # anonymous, so it cannot leak if this process is killed
             with attach_filename(Path(gettempdir())):
                 await self._receive(ref, archive)
                 archive.flush()
@@ -194,7 +200,7 @@ class FileTransfers(BlobStore):
 
 @contextmanager
 def task_error_context(task_id: str) -> Iterator[None]:
-    """Name the task in the error if the cluster was made from a backup without its results."""
+    """Re-raise `NotInBackup` with a message that identifies the task."""
     try:
         yield
     except errors.NotInBackup:
@@ -205,7 +211,7 @@ def task_error_context(task_id: str) -> Iterator[None]:
 
 
 def _reject_join_files(paths: Iterable[Path]) -> None:
-    """Refuse to send a join file along. `cluster prepare` and `cluster invite` write them to the current directory."""
+    """Prevent uploads of join files, which `cluster prepare` and `cluster invite` write to the current directory."""
     for path in paths:
         if path.suffix == ".join" and path.is_file():
             with path.open("rb") as file:
@@ -217,11 +223,11 @@ def _reject_join_files(paths: Iterable[Path]) -> None:
 
 
 def list_project_files(directory: Path) -> dict[str, Path]:
-    """Return the files of a project by name, without those that git ignores."""
+    """Return a project's files by relative name, excluding those that git ignores."""
     argv = ("git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     try:
         stdout = subprocess.run(argv, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):  # there is no git, or no repository
+    except (OSError, subprocess.CalledProcessError):  # git is missing, or this is not a repository
         return dict(iter_files(directory, skip=lambda path: path.name in _EXCLUDED_DIRS))
     names = filter(None, os.fsdecode(stdout).split("\0"))
     return {name: directory / name for name in names if (directory / name).is_file()}
@@ -230,14 +236,14 @@ def list_project_files(directory: Path) -> dict[str, Path]:
 def resolve_inputs(
     paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None = None
 ) -> dict[str, Path]:
-    """Return the input files by the names under which the task finds them. The names of directories end with ``/``.
+    """Return the local input paths, keyed by their names in the task. Directory names end with ``/``.
 
-    For a task array, a path can contain ``{}``, which stands for the index of a task. Only this task gets the file, and
-    `name_for_index` returns the file's name in the result.
+    In a job array, a path may contain ``{}`` for the array index. Such a file goes only to the task with that index,
+    and its key comes from `name_for_index`.
 
     Raises:
-        InvalidRequest: two files have the same name, there are too many, or one is for example a named pipe.
-        FileNotFoundError: there is no such file.
+        InvalidRequest: names collide, there are too many files, or one is a special file such as a named pipe.
+        FileNotFoundError: a file does not exist.
     """
     inputs: dict[str, Path] = {}
     for index, pattern in _expand_paths(paths, array):
@@ -261,7 +267,7 @@ def resolve_inputs(
 def _expand_paths(
     paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None
 ) -> Iterator[tuple[int | None, str]]:
-    """Yield (None, path) for each path. In an array, yield (index, path) for each index if the paths differ."""
+    """Expand placeholders, yielding ``(index, path)`` per array task, or ``(None, path)`` for a shared path."""
     for path_like in paths:
         path = os.fspath(path_like)
         if array is None or not has_placeholder(path, array):
@@ -272,14 +278,14 @@ def _expand_paths(
 
 def glob_paths(pattern: str) -> list[str]:
     """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
-    # Not at the top: tasks on 0.4.0 nodes import this module together with a raftd that lacks the function.
+    # Imported lazily: tasks on 0.4.0 nodes load this module with a raftd that does not define the function.
     from raftd.tasks.files import expand_pattern
 
     return expand_pattern(pattern, Path())
 
 
 def _expand_glob(text: str) -> Iterator[Path]:
-    """Yield the paths that match a pattern such as ``*.csv``. If the text is not a pattern, yield it as a path."""
+    """Yield the matches of a glob pattern such as ``*.csv``, or the path itself if it is literal."""
     if os.path.exists(text) or not glob.has_magic(text):
         yield Path(text)
         return

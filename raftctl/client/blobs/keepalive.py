@@ -1,4 +1,4 @@
-"""Keeps the cluster from deleting what a client has uploaded for tasks that it has not submitted yet."""
+"""Protects uploaded blobs from garbage collection until the tasks that use them are submitted."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftd.pb import scheduler_pb2
 log = logging.getLogger(__name__)
 
 RENEW_INTERVAL_S = 15.0
-"""A quarter of the lowest possible ``blob_retention_ms``."""
+"""A quarter of the minimum ``blob_retention_ms``."""
 MAX_CONCURRENT_RENEWALS = 64
 
 
 class BlobKeepalive:
-    """Regularly restarts the time after which the cluster deletes some unused blobs."""
+    """Periodically renews the retention period of blobs that nothing references yet."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
@@ -30,23 +30,23 @@ class BlobKeepalive:
         self._renewal_task: asyncio.Task[None] | None = None
 
     def keep_until_submitted(self, ref: BlobRef) -> None:
-        """Keep a blob until `submitted` gets its digest."""
+        """Keep a blob alive until its digest is passed to `mark_submitted`."""
         self.unsubmitted[ref.digest] = ref
         self._start()
 
     def mark_submitted(self, digests: Iterable[str]) -> None:
-        """Note that the cluster has accepted a task that reads these blobs."""
+        """Stop renewing blobs that an accepted task now references."""
         for digest in digests:
             self.unsubmitted.pop(digest, None)
 
     def keep_until_closed(self, ref: BlobRef) -> None:
-        """Keep a blob until `close`."""
+        """Keep a blob alive until `close`."""
         self._pinned[ref.digest] = [ref]
         self._start()
 
     @contextmanager
     def keep(self, refs: Sequence[BlobRef]) -> Iterator[None]:
-        """Keep blobs during the ``with`` block. They need not be stored yet."""
+        """Keep blobs alive for the duration of the block. They need not be uploaded yet."""
         self._pinned[key := object()] = refs
         self._start()
         try:
@@ -60,7 +60,7 @@ class BlobKeepalive:
             await asyncio.wait([self._renewal_task])
 
     async def renew(self, ref: BlobRef) -> None:
-        """Renew a blob once. Raises `BlobNotFound` if it is deleted or lost."""
+        """Renew a blob once. Raises `BlobNotFound` if it was deleted or lost."""
         blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
         await self._sender.router.call(
             lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), self._sender.timeout_s
@@ -81,5 +81,5 @@ class BlobKeepalive:
             try:
                 await self.renew(ref)
             except errors.RaftdError as error:
-                # The next round tries again. If the blob is gone, the submission fails and names the file.
+                # The next round retries. If the blob is gone, the submission fails with the file name.
                 log.debug("cannot renew blob %s: %s", ref.digest[:12], error)

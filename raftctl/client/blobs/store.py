@@ -1,4 +1,4 @@
-"""`BlobStore`: the methods of a client for blobs. `transfer` sends and receives them."""
+"""The client's blob API. `transfer` implements the uploads and downloads."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.tasks.files import reject_special_file
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_CHECK_HINT = "raftctl blob list"  # shows whether a change of names or blobs took effect
+_CHECK_HINT = "raftctl blob list"  # shows whether a change with an unknown outcome took effect
 
 
 @validate_methods()
 class BlobStore:
-    """The methods of `AsyncClient` for blobs.
+    """The blob methods of `AsyncClient`.
 
     Args:
-        on_progress: called for each piece of a blob that is sent or received.
+        on_progress: called for each frame sent or received.
     """
 
     def __init__(self, sender: Sender, on_progress: Callable[[], None], uploads: BlobKeepalive) -> None:
@@ -40,16 +40,16 @@ class BlobStore:
         self._cleaned_dirs: set[Path] = set()
 
     async def blob_get(self, digest: str, *, timeout_s: float | None = None, size_bytes: int = 0) -> bytes:
-        """Return the bytes of a blob, checked against its digest.
+        """Download a blob, verify it against its digest, and return its contents.
 
         Args:
-            digest: the BLAKE3 of the bytes, in hex.
-            timeout_s: fail after this many seconds without any progress.
-            size_bytes: the size of the blob, if you know it. A large blob then comes straight from a node that has it.
+            digest: the hex BLAKE3 digest of the contents.
+            timeout_s: the maximum time without progress, in seconds. Defaults to the client's timeout.
+            size_bytes: the blob size, if known. A large blob is then read directly from a node with a replica.
 
         Raises:
             BlobNotFound: no node has the blob.
-            BlobDamaged: every copy that nodes sent is damaged.
+            BlobDamaged: every replica received was corrupt.
         """
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         buffer = io.BytesIO()
@@ -57,16 +57,16 @@ class BlobStore:
         return buffer.getvalue()
 
     async def blob_get_file(self, blob: str, path: str | Path, *, executable: bool = False) -> BlobRef:
-        """Write a blob to a file, which appears only when it is complete and checked against its digest.
+        """Download a blob to a file, which appears atomically once verified. Return the blob's digest and size.
 
         Args:
-            blob: its digest or name.
-            path: the file; an existing one is replaced.
-            executable: whether the file can be run as a program.
+            blob: a digest or name.
+            path: the target file, overwritten if it exists.
+            executable: whether to make the file executable.
 
         Raises:
-            BlobNotFound: there is no such blob, or no node has it.
-            BlobDamaged: every copy that nodes sent is damaged.
+            BlobNotFound: the blob is unknown, or no node has it.
+            BlobDamaged: every replica received was corrupt.
             OSError: the file cannot be written.
         """
         ref = (await self.blob_stat(blob)).blob
@@ -76,35 +76,35 @@ class BlobStore:
         return ref
 
     async def _receive(self, ref: BlobRef, file: BinaryIO) -> None:
-        """Write the bytes with this digest to a file. Raise BlobDamaged if they do not have this size."""
+        """Download a blob into an open file. Raises BlobDamaged if its size does not match `ref`."""
         await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
         if file.tell() != ref.size_bytes:
             raise errors.BlobDamaged(f"blob {ref.digest[:12]} has {file.tell()} bytes, not {ref.size_bytes}")
 
     def _clean_directory(self, directory: Path) -> None:
-        """Remove what killed downloads have left. Do it only once: a job can put 100,000 files into a directory."""
+        """Remove abandoned partial downloads, once per directory: a job can write 100,000 files into the same one."""
         if directory not in self._cleaned_dirs:
             self._cleaned_dirs.add(directory)
             remove_abandoned(directory)
 
     async def blob_put(self, data: bytes) -> BlobRef:
-        """Store bytes on a majority of the voters; return their digest and size. This also repairs a lost blob."""
+        """Store bytes on a majority of the voters and return their digest and size. This also repairs a lost blob."""
         ref = BlobRef(digest_of(data), len(data))
         await self._transfers.put(ref, io.BytesIO(data), self._timeout_s)
         return ref
 
     async def blob_put_file(self, path: str | Path, *, name: str = "") -> BlobRef:
-        """Store a file in the cluster; return its digest and size. Its size is not limited by memory.
+        """Upload a file and return its digest and size. The file is streamed, so it need not fit in memory.
 
         Args:
-            path: the file. It must not change while it is stored.
-            name: a name for the blob. The cluster keeps a blob that has a name. It deletes a blob without a name some
-                time after the last task that reads the blob has ended.
+            path: the file, which must not change during the upload.
+            name: an optional name. Named blobs are retained; unnamed ones are garbage-collected some time after the
+                last task that reads them finishes.
 
         Raises:
-            NameTaken: the name refers to other bytes.
-            PayloadTooLarge: the file is larger than the cluster's limit for one blob.
-            InvalidRequest: it is not a file, but for example a named pipe.
+            NameTaken: the name refers to different contents.
+            PayloadTooLarge: the file exceeds the cluster's blob size limit.
+            InvalidRequest: `path` is a special file, such as a named pipe.
             OSError: the file cannot be read.
         """
         reject_special_file(Path(path))
@@ -117,13 +117,13 @@ class BlobStore:
         return ref
 
     async def blob_stat(self, blob: str) -> BlobStat:
-        """Return the size of a blob, its names, and which nodes have it.
+        """Return a blob's size, names and replica locations.
 
         Args:
-            blob: its digest or name.
+            blob: a digest or name.
 
         Raises:
-            BlobNotFound: there is no such blob.
+            BlobNotFound: the blob does not exist.
         """
         request = (
             pb.StatBlobRequest(digest=blob) if _DIGEST.fullmatch(blob) else pb.StatBlobRequest(name=blob)
@@ -131,10 +131,10 @@ class BlobStore:
         return _decode_stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
 
     async def blob_keep(self, digest: str) -> None:
-        """Keep a blob until this client is closed, even if no task and no name refers to it.
+        """Protect a blob from garbage collection until this client is closed, even if nothing references it.
 
         Raises:
-            BlobNotFound: it was deleted already, or is lost.
+            BlobNotFound: the blob was already deleted, or is lost.
         """
         ref = (await self.blob_stat(digest)).blob
         await self._uploads.renew(ref)
@@ -143,12 +143,12 @@ class BlobStore:
     async def blobs(
         self, *, unused: bool = False, name_prefix: str = "", lacking: bool = False
     ) -> list[BlobStat]:
-        """Return all blobs.
+        """List the cluster's blobs.
 
         Args:
-            unused: only those that no task and no name refers to.
-            name_prefix: only those with a name that begins with this.
-            lacking: only those that are lost, or have too few copies.
+            unused: only blobs that no task or name references.
+            name_prefix: only blobs with a name that starts with this prefix.
+            lacking: only lost or under-replicated blobs.
         """
         stats: list[BlobStat] = []
         request = pb.ListBlobsRequest(
@@ -162,26 +162,25 @@ class BlobStore:
             request.page_token = page.next_page_token
 
     async def blob_name(self, digest: str, name: str) -> BlobRef:
-        """Give a blob a name. The cluster keeps the blob until the name is removed.
+        """Name a blob and return its digest and size. The cluster retains the blob until the name is removed.
 
         Raises:
-            NameTaken: the name refers to other bytes. A name cannot be used for different bytes, even after it was
-                removed.
-            BlobNotFound: there is no such blob.
+            NameTaken: the name refers to different contents. Names cannot be reassigned, even after removal.
+            BlobNotFound: the blob does not exist.
         """
         request = pb.NameBlobRequest(name=name, digest=digest)
         response = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _CHECK_HINT)
         return BlobRef(response.blob.digest, response.blob.size_bytes)
 
     async def blob_remove(self, *blobs: str) -> int:
-        """Remove blobs from the cluster; return how many.
+        """Remove blobs from the cluster and return the number removed.
 
         Args:
-            blobs: names or digests. A blob whose name is removed is deleted, too, unless something else needs it.
+            blobs: names or digests. Removing a name also deletes its blob, unless something else references it.
 
         Raises:
-            Rejected: `blobs` contains the digest of a blob that has a name or that a task refers to.
-            BlobNotFound: no blob has one of the names.
+            Rejected: a blob given by digest still has a name or is referenced by a task.
+            BlobNotFound: a name does not exist.
         """
         digests = [blob for blob in blobs if _DIGEST.fullmatch(blob)]
         request = pb.RemoveBlobsRequest(
@@ -193,17 +192,17 @@ class BlobStore:
         return response.removed_count
 
     async def blob_verify(self, blob: str) -> dict[str, bool]:
-        """Let every node that has a blob read its copy and compare it with the digest. Damaged copies are replaced.
+        """Verify every replica of a blob against its digest, and replace corrupt ones.
 
         Args:
-            blob: its digest or name.
+            blob: a digest or name.
 
         Returns:
-            For each node, whether its copy was intact.
+            Whether each replica was intact, by node name.
 
         Raises:
-            BlobNotFound: the blob is lost, or a damaged copy cannot be replaced.
-            Unavailable: a holder does not answer. The others have verified their copies.
+            BlobNotFound: the blob is lost, or a corrupt replica cannot be replaced.
+            Unavailable: a node with a replica is unreachable. The other replicas have been verified.
         """
         stat = await self.blob_stat(blob)
         request = pb.VerifyBlobRequest(digest=stat.blob.digest)

@@ -1,8 +1,4 @@
-"""Uploads and downloads of blobs.
-
-A downloaded blob is checked against its digest before the caller gets it. If a connection breaks, another node is
-asked.
-"""
+"""Streaming blob uploads and downloads, with failover. Downloads are verified against their digest."""
 
 from __future__ import annotations
 
@@ -24,19 +20,18 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.wire.stream import upload
 
 DIRECT_READ_BYTES = 256 * 1024
-"""For a larger blob, it is worth asking which nodes have it. Any other node would first fetch and store it."""
+"""Above this size, it pays to look up the replicas: any other node would have to fetch and store the blob first."""
 STAT_TIMEOUT_S = 1.0
-"""How long to wait for the answer to this question."""
+"""The timeout for that lookup."""
 STALL_GRACE_S = 7.0
-"""How much longer than its timeout an upload waits. If a voter stalls, the node needs this time to ask another."""
+"""Added to the upload timeout, so that the receiving node has time to switch from a stalled voter to another."""
 
 
 class Transfers:
-    """Transfers blobs. The time limits depend on the progress, not on the size of a blob.
+    """Uploads and downloads blobs. Timeouts measure the time without progress, so they do not limit the blob size.
 
     Args:
-        router: finds the nodes.
-        on_progress: called for each piece of a blob that is sent or received, because it shows that the node answers.
+        on_progress: called for each frame sent or received, as evidence that the node is responsive.
     """
 
     def __init__(self, router: Router, on_progress: Callable[[], None]) -> None:
@@ -47,26 +42,26 @@ class Transfers:
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, max_bytes: float = inf
     ) -> None:
-        """Write a blob to a file, from any node that has it.
+        """Download a blob into a file from any node that has it.
 
         Args:
-            digest: the BLAKE3 of the bytes, in hex.
-            file: an empty file. It must be seekable: if a node is lost, the file is written again from the beginning.
-            timeout_s: fail after this many seconds without progress.
-            size_bytes: the size, if it is known. A large blob is then read from one of its holders.
-            max_bytes: give up if a node sends more than this.
+            digest: the hex BLAKE3 digest of the contents.
+            file: an empty file. It must be seekable, because a failover restarts the download.
+            timeout_s: the maximum time without progress.
+            size_bytes: the size, if known. A large blob is then read directly from a node with a replica.
+            max_bytes: abort if a node sends more than this.
 
         Raises:
             BlobNotFound: no node has the blob.
-            BlobDamaged: every copy that nodes sent is damaged.
-            Unavailable: no node answered in time.
+            BlobDamaged: every replica received was corrupt.
+            Unavailable: no node responded in time.
         """
         avoid = await self._find_non_holders(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
         failover = Failover(self._router, timeout_s, avoid=avoid)
         request = pb.GetBlobRequest(digest=digest)
-        non_holders: set[str] = set()  # the nodes that do not have the blob
+        non_holders: set[str] = set()
         not_found: errors.BlobNotFound | None = None
-        reporter = ""  # the node that has sent `not_found`
+        reporter = ""  # the node that returned `not_found`
         while True:
             try:
                 address = await self._next_member(failover)
@@ -87,18 +82,18 @@ class Transfers:
                 if isinstance(error, errors.BlobNotFound | errors.NotLeader):
                     non_holders.add(failover.address)
                 elif not_found is not None:
-                    # Forget the node that has failed if it was removed: it will never answer.
+                    # The failed node may have been removed from the cluster, and would then never respond.
                     await self._router.refresh_members(reporter, failover.remaining_s)
                 if not_found is not None and non_holders.issuperset(self._router.nodes.addresses):
                     raise not_found from None
                 await failover.on_failure(error)
 
     async def _find_non_holders(self, digest: str, timeout_s: float) -> dict[str, int]:
-        """Return the addresses of the nodes that are not holders of a blob, for `Failover`."""
+        """Return the addresses of the nodes without a replica, as the `avoid` argument of `Failover`."""
         nodes, request = self._router.nodes, pb.StatBlobRequest(digest=digest)
         try:
             stat = await self._router.call(lambda s: s.blobs.Stat, request, min(timeout_s, STAT_TIMEOUT_S))
-        except (errors.Unavailable, errors.BlobNotFound):  # a copy can be read without a leader, too
+        except (errors.Unavailable, errors.BlobNotFound):  # replicas are readable without a leader
             return {}
         return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.holders)), 1)
 
@@ -109,13 +104,13 @@ class Transfers:
         failover: Failover,
         max_bytes: float,
     ) -> str:
-        """Replace the contents of the file by what a node sends. Return the digest; nothing if it is too much."""
+        """Overwrite the file with the frames. Return their digest, or an empty string if they exceed `max_bytes`."""
         file.seek(0)
         file.truncate()
         hasher, keepalive_count = Hash(), 0
         async with contextlib.aclosing(frames):
             async for frame in frames:
-                file.write(data := frame.data)  # each access makes a copy
+                file.write(data := frame.data)  # each field access copies the bytes
                 if file.tell() > max_bytes:
                     return ""
                 hasher.update(data)
@@ -125,16 +120,16 @@ class Transfers:
         return hasher.digest()
 
     async def put(self, ref: BlobRef, file: BinaryIO, timeout_s: float) -> None:
-        """Store a file; return when it is durable on a majority of the voters. If they have it already, send nothing.
+        """Upload a file and wait until it is durable on a majority of the voters. Skip the data if they have it.
 
         Raises:
-            PayloadTooLarge: the file is larger than the cluster's limit for one blob.
-            Unavailable: not enough nodes have stored the file, and there was no progress for `timeout_s` seconds.
-            DiskFull: no node has space for it.
+            PayloadTooLarge: the file exceeds the cluster's blob size limit.
+            Unavailable: the upload made no progress for `timeout_s` seconds before reaching a majority.
+            DiskFull: no node has enough disk space.
         """
         header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
         failover = Failover(self._router, timeout_s)
-        full_nodes: set[str] = set()  # the nodes that have no space for the blob
+        full_nodes: set[str] = set()
         while True:
             try:
                 return await self._put_to(
@@ -172,11 +167,11 @@ class Transfers:
                 await upload(call, request, None if is_inline else frames(), on_ack)
 
     async def _next_member(self, failover: Failover) -> str:
-        """Return the address of the next node, which has answered just now. A paused one would use up the timeout.
+        """Return the next node's address after probing it, because a paused node would consume the whole timeout.
 
         Raises:
-            NotLeader: it is a worker, and so has no blobs for others. The client now knows the leader.
-            Unavailable: it does not answer.
+            NotLeader: the node is a worker, which does not serve blobs. The probe has recorded the leader.
+            Unavailable: the node is unreachable.
         """
         address = await failover.next()
         info = await self._router.probe(address, min(failover.remaining_s, failover.probe_s))

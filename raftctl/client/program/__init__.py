@@ -1,1 +1,1 @@
-"""What tasks get from the program that submits them: directory, environment, modules. Read `surroundings` first."""
+"""Captures the submitting program's directory, environment and modules for its tasks. Start with `runtime_env`."""

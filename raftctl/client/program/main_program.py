@@ -1,4 +1,4 @@
-"""`MAIN_TRACKER`: the main program of this process, as functions see it on the cluster."""
+"""Captures ``__main__`` and the interpreter settings, so that remote functions see the same main program."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_program_id
 from raftd.tasks.surroundings import MainProgram, Setup, entered
 
-log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
 _NO_MAIN_FILE = (
     "interpreters cannot import the main file: this program is interactive, or a __main__.py. Calls contain its "
@@ -27,7 +27,7 @@ _NO_MAIN_FILE = (
 )
 
 _HASH_SEED = os.environ.get("PYTHONHASHSEED", "")
-"""The program can change the variable later, which has no effect on the program itself."""
+"""Read at import time, because later changes to the variable do not affect this process."""
 
 _EXTENSIONS = ("raftctl.joblib",)
 """See `MainProgram.extensions`."""
@@ -36,27 +36,25 @@ _FLAGS = {"debug": "d", "optimize": "O", "dont_write_bytecode": "B", "verbose": 
 
 
 class MainTracker:
-    """Describes the main program, and notices when it defines more, as in a notebook."""
+    """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells."""
 
     def __init__(self) -> None:
         # The number of names in ``__main__``, the recursion limit, the authkey, and ``sys.argv``.
         self._cache_key: tuple[int, int, bytes, list[str]] | None = None
         self._program = MainProgram()
-        # The functions and classes in `_program.definitions`. Do not keep other values: they can be large, and their
-        # memory must be freed when the program no longer needs them.
+        # The functions and classes in `_program.definitions`. Other values can be large and must not be kept alive.
         self._code: dict[str, object] = {}
 
     def refresh(self) -> MainProgram:
-        """Return the main program. If nothing has changed, return the same object as before.
+        """Return the current snapshot, which is the same object as long as nothing changes.
 
-        This runs for each call of a function, and takes less than a microsecond if there are no new names. If a
-        function replaces another one with the same name, this is noticed with the next new name. IPython adds a name
-        for each cell.
+        This runs for every call, and takes under a microsecond unless there are new names. A redefined function is only
+        detected with the next new name; IPython adds one for every cell.
         """
         variables = vars(sys.modules["__main__"])
         key = len(variables), sys.getrecursionlimit(), _authkey(), sys.argv
         if key != self._cache_key:
-            key = (*key[:3], [*sys.argv])  # a copy, because the program can change the list
+            key = (*key[:3], [*sys.argv])  # copied, because the program can mutate the list
             program = replace(entered()[1] or self._describe(variables), authkey=key[2])
             if program != self._program:
                 self._program = program
@@ -81,8 +79,8 @@ class MainTracker:
         )
 
     def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, tuple[bytes, str]]:
-        """Return the pickled functions, classes, modules and constants of the program, and their stamps."""
-        # Not at the top, because it loads cloudpickle.
+        """Pickle the program's functions, classes, modules and constants. Return ``(pickle, stamp)`` by name."""
+        # Imported lazily: it loads cloudpickle.
         from raftd.tasks.pickles import OF_MODULE, dump_definition
 
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
@@ -109,31 +107,31 @@ MAIN_TRACKER = MainTracker()
 
 
 class ExecutorSetup:
-    """What the interpreters of an executor do before their first call. They run no calls of other executors.
+    """The initialization that an executor's dedicated interpreters run before their first call.
 
     Args:
-        imports_main: whether they import the main file, as with the start method "spawn".
-        initializer: the function that they call then, if any.
-        initargs: its arguments.
+        imports_main: whether to import the main file, like the "spawn" start method.
+        initializer: an optional function to call afterwards.
+        initargs: the initializer's arguments.
 
     Attributes:
-        program: the name of the program in the executor's tasks.
+        program: the program id for the executor's tasks.
     """
 
     def __init__(
         self, imports_main: bool, initializer: Callable[..., object] | None, initargs: Iterable[Any]
     ) -> None:
         self.program = new_program_id()
-        # A function that has the main file has no definitions, so the functions that it submits need the file, too.
+        # A task that was sent the main file has no pickled definitions, so its nested calls need the file too.
         inherited = (entered()[1] or MainProgram()).setup.source
         self._source = inherited or (_read_main_source() if imports_main else b"")
         self._initializer, self._initargs = initializer, tuple(initargs)
 
     @cached_property
     def payload(self) -> tuple[Setup, dict[str, bytes]]:
-        """The setup, and the blobs that it reads, by digest.
+        """The serialized setup and its blobs by digest.
 
-        The first call pickles the initializer, so it sees the same global variables as in a pool, which forks then.
+        The initializer is pickled on the first call, when a process pool would fork, so that it sees the same globals.
         """
         if self._initializer is None:
             return Setup(self._source), {}
@@ -142,16 +140,16 @@ class ExecutorSetup:
         return Setup(self._source, call.payload(), tuple(blobs)), blobs
 
     def add_to(self, main: MainProgram) -> MainProgram:
-        """Return the main program with this setup. Raises what pickling the initializer raises."""
+        """Return `main` with this setup attached. Errors from pickling the initializer propagate."""
         main = replace(main, setup=self.payload[0])
         return replace(main, definitions={}, stamps={}) if self._source else main
 
 
 def _read_main_source() -> bytes:
-    """Return the content of the main file; empty if there is none that ``multiprocessing`` would import."""
+    """Return the main file's source, or empty bytes if ``multiprocessing`` would not import one."""
     main = sys.modules["__main__"]
     file = getattr(main, "__file__", "")
-    # A __main__.py usually does its work without looking at `__name__`, so importing it would run the program again.
+    # A __main__.py usually has no `__name__` guard, so importing it would rerun the program.
     if os.path.isfile(file) and os.path.basename(file) != "__main__.py":
         return Path(file).read_bytes()
     log.warning(_NO_MAIN_FILE)
@@ -159,21 +157,21 @@ def _read_main_source() -> bytes:
 
 
 def _authkey() -> bytes:
-    """Return the secret of this program's managers, if it can have some."""
+    """Return the authentication key for ``multiprocessing`` managers, if that module is loaded."""
     if "multiprocessing.managers" not in sys.modules:
         return b""
     return bytes(sys.modules["multiprocessing.process"].current_process().authkey)
 
 
 def _ipython_names(variables: Mapping[str, Any]) -> Collection[str]:
-    """Return the names that IPython has added to the program, such as ``In`` and ``_5``."""
+    """Return the names that IPython injected into ``__main__``, such as ``In`` and ``_5``."""
     shell = variables["get_ipython"]() if "get_ipython" in variables else None
     names: Collection[str] = getattr(shell, "user_ns_hidden", ())
     return names
 
 
 def _decimal_context() -> bytes:
-    """Return the pickled context of decimal calculations, if the program has changed it."""
+    """Return the pickled ``decimal`` context, or empty bytes if it is the default."""
     if "decimal" not in sys.modules:
         return b""
     from decimal import Context, getcontext
@@ -183,19 +181,19 @@ def _decimal_context() -> bytes:
 
 
 def _hash_seed() -> str:
-    """Return ``PYTHONHASHSEED`` if it determines the hashes of this process."""
+    """Return ``PYTHONHASHSEED`` if it is in effect for this process."""
     is_used = _HASH_SEED.isdecimal() and not sys.flags.ignore_environment
     return _HASH_SEED if is_used else ""
 
 
 @cache
 def interpreter_options() -> tuple[str, ...]:
-    """Return the options with which another interpreter behaves like this one.
+    """Return the command-line options that reproduce this interpreter's behaviour.
 
-    They also replace environment variables such as ``PYTHONOPTIMIZE``. Options that only determine where modules are
-    found are left out, such as ``-S`` and ``-I``: nodes have other directories.
+    They also cover environment variables such as ``PYTHONOPTIMIZE``. Options that only affect the module search path,
+    such as ``-S`` and ``-I``, are omitted because paths differ on the nodes.
 
-    ``multiprocessing`` uses ``subprocess._args_from_interpreter_flags``, but that leaves out many ``-X`` options.
+    ``multiprocessing`` uses ``subprocess._args_from_interpreter_flags``, which misses many ``-X`` options.
     """
     flags = sys.flags
     options = [f"-{letter * getattr(flags, name)}" for name, letter in _FLAGS.items() if getattr(flags, name)]
@@ -206,17 +204,17 @@ def interpreter_options() -> tuple[str, ...]:
     }
     for warning in sys.warnoptions:
         if implied.get(warning):
-            implied[warning] = False  # leave out only one: the user may have set the same filter
+            implied[warning] = False  # skip only one: the user may have set the same filter explicitly
         else:
             options.append(f"-W{warning}")
-    x_options = dict(sys._xoptions)
+    x_options = dict(sys._xoptions)  # noqa: SLF001  # documented API
     if flags.dev_mode:
         x_options["dev"] = True
     if flags.warn_default_encoding:
         x_options["warn_default_encoding"] = True
     if flags.int_max_str_digits not in (-1, sys.int_info.default_max_str_digits):
         x_options["int_max_str_digits"] = str(flags.int_max_str_digits)
-    # Without any locale, this mode is on, too. But Python then chooses a UTF-8 locale, which a fork can follow.
+    # UTF-8 mode is also enabled when no locale is set, but Python then selects a UTF-8 locale, which a fork can adopt.
     if flags.utf8_mode and ("PYTHONUTF8" in os.environ or locale.getencoding() != "UTF-8"):
         x_options["utf8"] = True
     options += [f"-X{name}" if value is True else f"-X{name}={value}" for name, value in x_options.items()]

@@ -1,7 +1,7 @@
-"""`MODULE_TRACKER`: this program's own modules. The functions that it calls on the cluster need them there.
+"""Tracks the program's local modules, which its remote functions need on the cluster.
 
-A program's own modules are those that are not installed: they are beside the program, in the current directory of a
-notebook, or in a directory of ``PYTHONPATH``.
+Local modules are those that are not installed: they live next to the script, in a notebook's working directory, or on
+``PYTHONPATH``.
 """
 
 from __future__ import annotations
@@ -29,37 +29,35 @@ from raftd.tasks.surroundings import (
 )
 
 MAX_MODULES_BYTES = 32 * 1024 * 1024
-"""The maximum total size of a program's own modules, if they are sent to other machines."""
+"""The maximum total size of the local modules sent to other machines."""
 
 _SUFFIXES = tuple(SOURCE_SUFFIXES + EXTENSION_SUFFIXES)
 
 
 class ModuleTracker:
-    """The program's own modules, as they were when it first called a function on the cluster.
+    """A snapshot of the program's local modules, taken at its first remote call.
 
-    All clients of the process use the same object. So all calls run with the same version of a module, even if its file
-    is changed while the program runs. After a reload, calls use the new version, as the program does.
+    All clients in the process share one instance, so every call runs the same version of a module even if the file is
+    edited meanwhile. After a reload, calls use the new version, as the program does.
 
     Attributes:
-        reloads: how often the program has loaded another version of a module.
+        reloads: the number of reloads that changed a module's source.
     """
 
     def __init__(self) -> None:
-        self._contents: dict[str, bytes] = {}  # of the files that were read, by path
+        self._contents: dict[str, bytes] = {}  # by path
         self._files: dict[str, Path] = {}  # the files to send to other machines, by relative path
-        self._loaded: dict[str, tuple[ModuleType, object]] = {}  # the program's own modules, and their specs
-        self._specs: dict[str, object] = {}  # by path; also of modules that have left `sys.modules`
+        self._loaded: dict[str, tuple[ModuleType, object]] = {}  # local modules and their specs
+        self._specs: dict[str, object] = {}  # by path; outlives removal from `sys.modules`
         self.reloads = 0
         self._module_count = 0
         self._version = 0
-        self._archive = (-1, "", b"")  # the last result of `modules`: (its `_version`, digest, bytes)
+        self._archive = (-1, "", b"")  # cache for `modules`: (version, digest, data)
 
     def refresh(self) -> int:
-        """Read modules that were imported or reloaded since the last call.
+        """Read newly imported or reloaded modules. Return a version number that increases whenever there are any.
 
-        Return a version number. It is higher than at the last call if there were any such modules.
-
-        This runs for each call of a function, and takes a microsecond if nothing has changed.
+        This runs for every call, and takes a microsecond if nothing has changed.
         """
         if len(sys.modules) != self._module_count or any(
             _get_spec(sys.modules.get(name)) is not spec for name, (_, spec) in self._loaded.items()
@@ -91,8 +89,10 @@ class ModuleTracker:
             self._version += 1
 
     def _hook_autoreload(self) -> None:
-        """Notice when ``%autoreload`` changes functions in place. The spec stays, and IPython has no event for it."""
-        if getattr(sys.modules.get("IPython"), "version_info", ()) < (9,):  # these reload whole modules
+        """Detect in-place patches by ``%autoreload``, which keep the module spec and fire no IPython event."""
+        if getattr(sys.modules.get("IPython"), "version_info", ()) < (
+            9,
+        ):  # older versions reload whole modules
             return
         try:
             reloader = import_module("IPython.extensions.deduperreload.deduperreload").DeduperReloader
@@ -111,22 +111,20 @@ class ModuleTracker:
         reloader.maybe_reload_module = patch_and_read
 
     def sources(self) -> dict[str, bytes]:
-        """Return the source code of the modules that were imported, by path."""
+        """Return the source of the imported local modules, by path."""
         files = [_source_file(module) for module, _ in self._loaded.values()]
         return {file: self._contents[file] for file in files if file in self._contents}
 
     def modules(self) -> tuple[str, bytes]:
-        """Return the digest and the bytes of a blob with all of the program's own modules that can be imported.
+        """Return the digest and contents of an archive of all importable local modules; both empty if there are none.
 
-        The digest and the bytes are empty if the program has no own modules.
-
-        Packages include their data files. A package without ``__init__.py`` is only included after the program has
-        imported it. Before that, it looks like any other directory.
+        Packages include their data files. A namespace package is included only once imported, because until then it is
+        indistinguishable from any other directory.
 
         Raises:
-            InvalidRequest: the modules have more than `MAX_MODULES_BYTES`.
+            InvalidRequest: the modules exceed `MAX_MODULES_BYTES`.
         """
-        if self._archive[0] == self._version:  # no module was imported or reloaded since the last call
+        if self._archive[0] == self._version:
             return self._archive[1:]
         total_bytes = sum(len(self._read(str(path))) for path in self._files.values())
         for name, path in _iter_module_files():
@@ -153,9 +151,9 @@ class ModuleTracker:
         return self._archive[1:]
 
     def _read(self, file: str, module: ModuleType | None = None) -> bytes:
-        """Return what a file contained when it was first read; nothing if it cannot be read."""
+        """Return a file's contents as of the first read, or empty bytes if it is unreadable."""
         if file not in self._contents:
-            # In a task, the loader of a module has the source code that the submitter of the task has sent.
+            # Inside a task, the module's loader holds the source that the submitter sent.
             get_data = getattr(getattr(module, "__loader__", None), "get_data", None)
             try:
                 self._contents[file] = get_data(file) if get_data is not None else Path(file).read_bytes()
@@ -168,12 +166,12 @@ MODULE_TRACKER = ModuleTracker()
 
 
 def _get_spec(module: ModuleType | None) -> object:
-    """Return the spec of a module. If it is another object than before, the module was reloaded."""
+    """Return a module's spec. A reload replaces this object."""
     return getattr(module, "__spec__", None)
 
 
 def _was_edited(module: ModuleType) -> bool:
-    """Return whether the cached bytecode shows that the file of a module has changed since its import (PEP 552)."""
+    """Return whether a module's source changed after its import, according to the ``.pyc`` header (PEP 552)."""
     try:
         header = Path(getattr(_get_spec(module), "cached", None) or "").read_bytes()[8:16]
         status = os.stat(_source_file(module))
@@ -183,17 +181,17 @@ def _was_edited(module: ModuleType) -> bool:
 
 
 def _source_file(module: ModuleType) -> str:
-    """Return the path of a module's source code; empty if it has none."""
+    """Return a module's source path, or an empty string if it has none."""
     file = getattr(module, "__file__", None)
     return os.path.abspath(file) if isinstance(file, str) and file.endswith(".py") else ""
 
 
 def _iter_module_files() -> Iterator[tuple[str, Path]]:
-    """Yield the files of the program's own modules, with their names relative to a directory in ``sys.path``."""
+    """Yield ``(name, path)`` for each local module file. Names are relative to a ``sys.path`` entry."""
     main = sys.modules["__main__"]
-    # A script may have a name that cannot be imported. With `python -`, its name is "<stdin>", and there is no file.
+    # A script's name need not be importable. Under `python -` it is "<stdin>", and there is no file.
     if _get_spec(main) is None and any(map(os.path.isfile, own_places(main))):
-        # Functions need it if they start processes with `multiprocessing`.
+        # Remote functions need the script to start `multiprocessing` children.
         yield os.path.basename(str(main.__file__)), Path(str(main.__file__)).absolute()
     modules = own_modules(sys.modules).items()
     locations = {name: own_places(module) for name, module in modules if "." not in name}
@@ -211,15 +209,15 @@ def _iter_module_files() -> Iterator[tuple[str, Path]]:
 
 
 def _is_excluded(path: Path) -> bool:
-    """Return whether a package entry is hidden (it may contain passwords), or unusable even for this program."""
+    """Return whether a package entry is hidden (it may contain secrets), a bytecode cache, or unreadable."""
     return path.name.startswith((".", "__pycache__")) or not os.access(path, os.R_OK)
 
 
 def _iter_importable(directory: str) -> Iterator[tuple[str, str]]:
-    """Yield the modules and packages in a directory, with their paths."""
+    """Yield ``(name, path)`` for each module and package in a directory."""
     try:
         entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
-    except OSError:  # a zip file, or a directory that does not exist
+    except OSError:  # a zip file or a missing directory
         return
     for entry in entries:
         if os.path.isfile(os.path.join(entry.path, "__init__.py")):

@@ -1,4 +1,4 @@
-"""The umask and the resource limits of this process, which tasks on the same machine get, too."""
+"""Reads this process's umask and resource limits, which tasks on the same machine inherit."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ _LIMITS = {
     if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME"
 }
 
-_STATUS = "/proc/self/status"  # only Linux has it
+_STATUS = "/proc/self/status"  # Linux only
 _UMASK = re.compile(rb"^Umask:\s*(\d+)", re.MULTILINE)
 
 _status_fds: dict[int, int] = {}
-"""The descriptor of `_STATUS`, which each call of a function reads. By process id: a fork must open its own file."""
+"""Cached descriptors for `_STATUS`, which is read on every call. Keyed by pid, because a forked child needs its own."""
 
 
 class ProcessLimits(NamedTuple):
-    """What a process passes to its children.
+    """The limits that child processes inherit.
 
     Attributes:
-        umask: the permissions that new files do not get.
-        limits: the resource limits (``ulimit``), as (soft, hard) by name, such as ``RLIMIT_NOFILE``.
+        umask: the file mode creation mask.
+        limits: the ``(soft, hard)`` resource limits by name, such as ``RLIMIT_NOFILE``.
     """
 
     umask: int
@@ -37,7 +37,7 @@ class ProcessLimits(NamedTuple):
 
 
 def process_limits() -> ProcessLimits:
-    """Return the umask and the limits of this process."""
+    """Return this process's umask and resource limits."""
     return ProcessLimits(
         _get_umask(), {name: resource.getrlimit(limit_id) for name, limit_id in _LIMITS.items()}
     )
@@ -46,14 +46,13 @@ def process_limits() -> ProcessLimits:
 def _get_umask() -> int:
     """Return the umask without changing it.
 
-    ``os.umask`` returns it, too, but sets a new one. Until the old one is set again, other threads would create files
-    with wrong permissions.
+    ``os.umask`` can only read it by setting a new one, so other threads could create files with the wrong permissions.
     """
     pid = os.getpid()
     if (status_fd := _status_fds.get(pid)) is not None and (umask := _read_umask(status_fd)) is not None:
         return umask
     with suppress(FileNotFoundError):
-        # Do not close the earlier descriptor: the program has closed it, and its number may belong to another file now.
+        # Do not close a stale descriptor: the program already closed it, and its number may have been reused.
         status_fd = os.open(_STATUS, os.O_RDONLY)
         if (umask := _read_umask(status_fd)) is not None:
             _status_fds[pid] = status_fd
@@ -68,7 +67,7 @@ def _get_umask() -> int:
 
 
 def _read_umask(status_fd: int) -> int | None:
-    """Return the umask in an open file; None if it has none, or was closed."""
+    """Parse the umask from the status file. Return None if it is absent or the descriptor was closed."""
     try:
         match = _UMASK.search(os.pread(status_fd, 4096, 0))
     except OSError:

@@ -1,11 +1,11 @@
-"""How a program passes its working directory, environment and modules to its tasks.
+"""Captures the runtime environment that tasks inherit: working directory, environment variables and modules.
 
-``raftd.tasks.surroundings`` calls these the surroundings. It defines their format, and applies them in the task.
+``raftd.tasks.surroundings`` defines the format and applies it in the task.
 
-On a local cluster, programs (``shell``) and functions (``python``) get all of them, with the umask and the resource
-limits. Other machines have other programs and directories, so tasks there get less: some environment variables
-(`FORWARDED_VARIABLES`), the directory if it is on a network file system, and the own modules of a Python program. Tasks of other kinds
-only get the variables in `Submission.env`. On all clusters, functions see the main program (`main_program`).
+On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
+machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the local Python modules,
+and the working directory if it is on a network file system. Other task kinds receive only `Submission.env`. Functions
+always see the main program (`main_program`).
 """
 
 from __future__ import annotations
@@ -41,48 +41,44 @@ from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.surroundings import SETUP, Surroundings, encrypt
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
-"""Tasks must not inherit these variables from this program, because the node gives each task its own values."""
+"""Never inherited, because the node sets them for each task."""
 
 FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHONHASHSEED")
-"""The environment variables that tasks on other machines get.
-
-Variables such as PATH and HOME describe this machine, and others may contain passwords.
-"""
+"""The environment variables that remote tasks inherit. Others are machine-specific (PATH, HOME) or may hold secrets."""
 
 PROGRAM_KINDS = ("shell", "python")
-"""The kinds of tasks that get the directory and the environment of this process."""
+"""The task kinds that inherit this process's working directory and environment."""
 
 PRIVATE = "private"
-"""The value of ``cwd`` for tasks that run in a private directory, which is deleted afterwards."""
+"""The ``cwd`` value that runs a task in a private temporary directory."""
 
-_CACHE_SIZE = 16  # for this many different `_Options`, a client remembers what it has sent
+_CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
 _NETWORK_FILE_SYSTEMS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "afs", "beegfs", "ceph", "fuse.ceph", "fuse.glusterfs", "gpfs", "lustre")
 )
-"""If this program runs in a directory on one of these file systems, its tasks run there on other machines, too.
+"""Remote tasks inherit a working directory that is on one of these file systems.
 
-A directory on them has the same inode number on every machine, so a node can check that it has the same directory.
+Their inode numbers are the same on every machine, so a node can verify that it sees the same directory.
 """
 
 _program_lock = threading.RLock()
-"""Guards `MAIN_TRACKER` and `MODULE_TRACKER`, which all threads and clients share. Reentrant, because pickling runs user code."""
+"""Guards both trackers, which all threads and clients share. Reentrant, because pickling runs user code."""
 os.register_at_fork(
     before=_program_lock.acquire, after_in_parent=_program_lock.release, after_in_child=_program_lock.release
 )
 
 
 class PackedEnv(Record):
-    """What a submission must contain, so that its task gets the directory, environment and modules of this program.
+    """A serialized runtime environment, ready to attach to a submission.
 
     Attributes:
-        env: environment variables for the message: those of `Submission.env` with empty values, and
-            `SURROUNDINGS_VARIABLE`.
-        files: files for the message: digests of blobs by name.
-        blobs: these blobs by digest. Store them before you submit.
-        program: the name of the program; empty for that of this process.
-        by_name: whether interpreters import the main file, so that calls need only the names of what it defines.
-        directory: the working directory that is sent; empty if there is none.
+        env: `SURROUNDINGS_VARIABLE`, and the names in `Submission.env` with empty values.
+        files: blob digests by file name.
+        blobs: the blob contents by digest, which must be uploaded before submitting.
+        program: the program id; empty for this process's own.
+        by_name: whether interpreters import the main file, so that its definitions can be pickled by reference.
+        directory: the working directory, if one is sent.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -93,7 +89,7 @@ class PackedEnv(Record):
     directory: str = ""
 
     def add_to(self, message: pb.Submission) -> None:
-        """Add the variables and files to the message of a submission, and the name of this program."""
+        """Add the variables, files and program id to a submission message."""
         message.program = self.program or current_program_id()
         if self.env:
             message.env.update(self.env)
@@ -105,17 +101,15 @@ _Variables = tuple[tuple[str, bytes], ...]
 
 
 class _Options(Record):
-    """What the user has chosen for a task.
+    """The user's runtime environment options for a task.
 
     Attributes:
-        kind: the kind of the task.
-        cwd: the working directory of the task, or `PRIVATE`. If this is empty, it is the directory of this process, if
-            the node has it.
-        inherit_env: names and patterns of environment variables that tasks on other machines get, besides `FORWARDED_VARIABLES`.
-        env: further variables, as pairs of name and value. They replace those of this process.
-        send_modules: whether functions on other machines get the modules of this program.
-        further_env: if several tasks are submitted together and have different variables: the `env` of each.
-        setup: what the interpreters of an executor do first; None if the calls share those of the program.
+        cwd: the working directory, or `PRIVATE`. Empty means this process's directory, if the node has it.
+        inherit_env: names and patterns of variables that remote tasks inherit besides `FORWARDED_VARIABLES`.
+        env: ``(name, value)`` pairs that override the inherited variables.
+        send_modules: whether to send local modules to remote machines.
+        further_env: the distinct `env` values of a batch whose tasks have different variables.
+        setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
     """
 
     kind: str = "python"
@@ -131,12 +125,10 @@ _DEFAULTS = _Options()
 
 
 def _normalize_option(name: str, value: Any) -> Any:
-    """Convert a value from the user to the type of this field of `_Options`.
-
-    The user may give a path for ``cwd``, a single text for ``inherit_env``, and a mapping for ``env``.
+    """Convert a user-supplied value to the type of its `_Options` field.
 
     Raises:
-        InvalidRequest: the name or the value of an environment variable is invalid.
+        InvalidRequest: an environment variable has an invalid name or value.
     """
     match name:
         case "cwd":
@@ -149,7 +141,7 @@ def _normalize_option(name: str, value: Any) -> Any:
 
 
 def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
-    """Return an environment variable with its encoded value. Errors do not show the value, because it may be secret."""
+    """Validate an environment variable and encode its value. Errors omit the value, which may be secret."""
     if not isinstance(name, str) or not isinstance(value, str):
         raise InvalidRequest(f"env cannot be sent: the name and the value of {name!r} must be strings")
     if not name or not name.isprintable() or "=" in name or "\0" in value:
@@ -160,7 +152,7 @@ def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
 
 
 def _extract_options(submission: Submission) -> _Options:
-    """Return the options in a submission. Raises InvalidRequest if they have no effect for this task."""
+    """Return a submission's options. Raises InvalidRequest if they do not apply to this task."""
     kind, cwd = submission.kind, submission.cwd
     if kind not in PROGRAM_KINDS and (cwd or submission.inherit_env):
         raise InvalidRequest(
@@ -179,14 +171,14 @@ def _extract_options(submission: Submission) -> _Options:
 
 
 def _needs_runtime_env(submission: Submission) -> bool:
-    """Return whether a task needs a blob with a directory or environment variables."""
+    """Return whether a task needs a runtime environment blob."""
     return submission.kind in PROGRAM_KINDS or bool(
         submission.env or submission.cwd or submission.inherit_env
     )
 
 
 def _needs_private_directory(submission: Submission) -> bool:
-    """Return whether the files of a task make it run in a new directory, on every node."""
+    """Return whether file staging forces a task into a private directory on every node."""
     files = submission.files
     return (
         bool(submission.outputs)
@@ -196,7 +188,7 @@ def _needs_private_directory(submission: Submission) -> bool:
 
 
 def runtime_env_digest(submission: Submission, directory: str) -> str:
-    """Return the `Task.surroundings_digest` for a submission that is sent with this working directory."""
+    """Compute `Task.surroundings_digest` for a submission with this working directory."""
     directory = "" if _needs_private_directory(submission) else directory and os.path.realpath(directory)
     env = sorted(
         item for item in submission.env.items() if item[0] != SHELL_VARIABLE
@@ -206,11 +198,11 @@ def runtime_env_digest(submission: Submission, directory: str) -> str:
 
 
 def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[bytes, bytes]:
-    """Return the environment variables of this process that its tasks get.
+    """Return the environment variables that tasks inherit from this process.
 
     Args:
-        inherit: names and patterns; each must match a variable.
-        everything: whether tasks get all variables.
+        inherit: additional names and patterns, each of which must match a variable.
+        inherit_all: include every variable except raftd's own and the credentials.
     """
     names = [name for name in os.environ if not name.startswith("RAFTD_") and name not in _CREDENTIALS]
     check_inherited(inherit, names)
@@ -223,7 +215,7 @@ def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[b
 
 
 def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
-    """Raise InvalidRequest if a name or pattern of ``--inherit-env`` matches none of these variables."""
+    """Raise InvalidRequest if an ``--inherit-env`` pattern matches none of these variable names."""
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise InvalidRequest(
@@ -242,7 +234,7 @@ def _is_shared(device: int) -> bool:
 
 
 def file_system_type(mounts: Iterable[str], device: int) -> str:
-    """Return the type of the file system with this device number, such as ``ext4``; empty if it is not mounted.
+    """Return a device's file system type, such as ``ext4``, or an empty string if it is not mounted.
 
     Args:
         mounts: the lines of ``/proc/self/mountinfo``.
@@ -263,7 +255,7 @@ def _current_directory() -> str:
 
 
 def _deleted_directory() -> str:
-    """Return the path that the current directory had before it was deleted."""
+    """Return the former path of a deleted working directory."""
     try:
         return os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
     except OSError:  # macOS has no /proc
@@ -271,12 +263,12 @@ def _deleted_directory() -> str:
 
 
 class RuntimeEnv:
-    """The working directory, environment and modules that the tasks of this program get.
+    """Captures and caches the runtime environment for this program's tasks.
 
     Args:
-        state: the directory of the local cluster; None if the cluster is not on this machine.
-        cluster: the name of the cluster, so that clients inside a task find it.
-        options: what the user has chosen. The default is for calls of functions.
+        state_dir: the local cluster's state directory; None for a remote cluster.
+        cluster: the cluster name, passed on so that clients inside tasks can find the cluster.
+        options: the user's options. The default is for function calls.
     """
 
     def __init__(self, state_dir: Path | None, cluster: str, options: _Options = _DEFAULTS) -> None:
@@ -290,11 +282,11 @@ class RuntimeEnv:
 
     @property
     def is_private(self) -> bool:
-        """Whether the user has asked for an empty directory for each task."""
+        """Whether each task runs in an empty private directory at the user's request."""
         return self._options.cwd == PRIVATE
 
     def with_options(self, **changes: Any) -> RuntimeEnv:
-        """Return the same surroundings with other options: `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
+        """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules` or `setup`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
@@ -307,13 +299,12 @@ class RuntimeEnv:
     def add_to_all(
         self, messages: Mapping[int, pb.Submission], submissions: Sequence[Submission]
     ) -> tuple[Mapping[str, bytes], Mapping[int, InvalidRequest]]:
-        """Add the directory and environment of tasks to their messages, which are given by position in `submissions`.
+        """Attach the runtime environment to each message. `messages` is keyed by position in `submissions`.
 
-        Tasks that differ only in `Submission.env` share one blob. One for each of thousands of tasks would take much
-        longer.
+        Tasks that differ only in `Submission.env` share one blob, because uploading thousands would be much slower.
 
         Returns:
-            The blobs to store before you send the messages, and the errors of invalid submissions by position.
+            The blobs to upload before sending the messages, and the validation errors by position.
         """
         blobs: dict[str, bytes] = {}
         errors: dict[int, InvalidRequest] = {}
@@ -350,16 +341,16 @@ class RuntimeEnv:
         return blobs, errors
 
     def resolve_cwd(self, submission: Submission) -> str:
-        """Return the directory in which a task will run, if the node has it; empty if it will run in a private one.
+        """Return the directory where a task will run if the node has it, or an empty string for a private one.
 
         Raises:
-            InvalidRequest: see `add_to_all`.
+            InvalidRequest: the submission's options are invalid.
         """
-        spec = self._get_variant(_extract_options(submission))._capture()
+        spec = self._get_variant(_extract_options(submission)).capture()
         return "" if _needs_private_directory(submission) else spec.cwd
 
     def shared_root(self, directory: str) -> str:
-        """Return below which path this process sees the files of a task in this directory; empty if it sees none."""
+        """Return the root of the tree that this process shares with a task in `directory`; empty if there is none."""
         if self.is_local:
             return "/"
         return directory if directory and _is_shared(os.stat(directory).st_dev) else ""
@@ -374,21 +365,19 @@ class RuntimeEnv:
         return variant
 
     def pack(self) -> PackedEnv:
-        """Return what a submission must contain now. If nothing has changed, return the same object.
+        """Serialize the current runtime environment. The result is the same object as long as nothing changes.
 
         Raises:
-            InvalidRequest: the directory does not exist, an entry of ``inherit_env`` matches no environment variable,
-                or the modules are too large. Or this process is an interpreter that is being set up.
+            InvalidRequest: the directory does not exist, an ``inherit_env`` entry matches no variable, the modules are
+                too large, or this process is an interpreter that is still initializing.
             Exception: the initializer cannot be pickled.
         """
-        if SETUP.is_running:  # the task would need a further interpreter, which would do the same
+        if SETUP.is_running:  # the task would start another interpreter, which would recurse
             raise InvalidRequest(
                 "a task cannot be submitted while an interpreter imports the main file or runs the initializer",
                 'put the code that submits tasks below if __name__ == "__main__":',
             )
-        if (
-            self._options.kind != "python"
-        ):  # only the event loop submits these, and it should not wait for pickling
+        if self._options.kind != "python":  # submitted on the event loop, which must not wait for pickling
             return self._refresh()
         with _program_lock:
             return self._refresh()
@@ -397,14 +386,13 @@ class RuntimeEnv:
         options = self._options
         is_function = options.kind == "python"
         cwd = "" if options.cwd else _current_directory()
-        # This runs for each call. Copying the private dictionary of os.environ takes 1 microsecond; os.environ.copy()
-        # takes 40.
+        # Hot path: copying the private dict of os.environ takes 1 microsecond, whereas os.environ.copy() takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
         limits = process_limits() if self._state_dir is not None and options.kind in PROGRAM_KINDS else None
         main = MAIN_TRACKER.refresh() if is_function else None
         cache_key = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
         if cache_key != self._cache_key:
-            spec = self._capture()
+            spec = self.capture()
             spec.main = options.setup.add_to(main) if main and options.setup else main
             if limits is not None:
                 spec.umask, spec.limits = limits
@@ -415,17 +403,16 @@ class RuntimeEnv:
             elif is_function and options.send_modules:
                 spec.modules, modules = MODULE_TRACKER.modules()
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
-                from raftd.tasks import package_versions  # not at the top: importlib.metadata loads slowly
+                from raftd.tasks import package_versions  # imported lazily: importlib.metadata is slow
 
                 spec.packages = package_versions.imported()
             self._packed = self._with_setup(self._encode(spec, modules), spec)
-            # Set `_cache_key` last. If it were set before one of the steps above fails, the next call would find no change
-            # and return old values.
+            # Update the key last, so that a failure above cannot make a stale value look current.
             self._cache_key = cache_key
         return self._packed
 
     def _with_setup(self, packed: PackedEnv, spec: Surroundings) -> PackedEnv:
-        """Add what the setup of an executor needs. A function passes its own setup on to those that it submits."""
+        """Add the executor setup and its blobs. Nested calls inherit their parent's setup."""
         if spec.main is not None:
             files = {PINNED_PREFIX + digest: digest for digest in spec.main.setup.blobs}
             packed = replace(packed, files={**packed.files, **files}, by_name=bool(spec.main.setup.source))
@@ -434,11 +421,11 @@ class RuntimeEnv:
         return packed
 
     def _encode(self, spec: Surroundings, modules: bytes) -> PackedEnv:
-        """Return what a submission must contain. ``modules`` is the blob whose digest is in ``spec.modules``."""
+        """Encrypt `spec` and package it with `modules`, the archive whose digest is ``spec.modules``."""
         names = {name: "" for name, _ in self._options.env}
         if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
-            return PackedEnv()  # there is nothing to send
-        # A function passes its own value on to the functions that it submits.
+            return PackedEnv()  # nothing to send
+        # Nested calls inherit their parent's reload counter.
         reloads = os.environ.get(RELOADS_VARIABLE, "") + (
             f"{MODULE_TRACKER.reloads:06}" if MODULE_TRACKER.reloads else ""
         )
@@ -452,8 +439,8 @@ class RuntimeEnv:
             blobs[spec.modules] = modules
         return PackedEnv({**names, SURROUNDINGS_VARIABLE: key}, files, blobs, directory=spec.cwd)
 
-    def _capture(self) -> Surroundings:
-        """Return the directory and the environment for the tasks, without modules."""
+    def capture(self) -> Surroundings:
+        """Capture the working directory and environment variables, without modules."""
         options = self._options
         overrides, *task_envs = (
             {name.encode(): value for name, value in env} for env in (options.env, *options.further_env)
@@ -482,18 +469,17 @@ class RuntimeEnv:
             if cwd:
                 raise InvalidRequest(f"{cwd}: {error.strerror}") from None
             if self._state_dir is None:
-                return  # tasks on other machines run in an empty directory anyway
+                return  # remote tasks run in an empty directory anyway
             raise InvalidRequest(
                 f"the current directory {_deleted_directory()} was deleted",
                 "change to another directory, or use --cwd private (in Python: cwd='private')",
             ) from None
         if self.is_local or cwd or _is_shared(status.st_dev):
-            # A task may submit others from its own directory, which the node deletes when that task ends.
+            # A task may submit from its private directory, which the node deletes when that task finishes.
             is_persistent = self._state_dir is not None and not directory.is_relative_to(
                 self._state_dir.resolve()
             )
             spec.cwd, spec.cwd_required = str(directory), bool(cwd) or is_persistent
-            # A node compares the inode to check that its directory with this path is the same one. But if the user has
-            # chosen the directory, a task may run in another machine's directory with this path. So do not send the
-            # inode.
+            # The inode lets a node verify that the path refers to the same directory. It is omitted for an explicit cwd
+            # on a remote cluster, where any directory with that path will do.
             spec.cwd_inode = status.st_ino if self.is_local or not cwd else 0

@@ -1,1 +1,1 @@
-"""Reads that need more than one request: changes, output, history, the view of all nodes. Read `watching` first."""
+"""Reads that span several requests: watches, task output, history and the cluster view. Start with `watch`."""

@@ -1,8 +1,8 @@
-"""The state of the whole cluster, as far as nodes answer.
+"""A best-effort view of the whole cluster, assembled from the reachable nodes.
 
-If the leader answers, `view_cluster` returns the leader's state. Otherwise it asks every node for its leader, its term
-and its state. Most nodes usually agree on the leader and the term. From these nodes, it returns the state of the one
-that has applied the most log entries. So it does not return the old state of a node that is isolated.
+`view_cluster` prefers the leader's status. Failing that, it groups the nodes by the term and leader that they report,
+and uses the node with the highest applied index in the largest group. This avoids showing an isolated node's stale
+state.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 
-LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for the election of a leader
-RECENT_COUNT = 10  # how many ended tasks a status contains, unless the caller chooses another number
+LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for a leader election
+RECENT_COUNT = 10  # the default number of finished tasks in a status
 
 
 class ClusterView(Record):
-    """The state of the cluster, as far as nodes answer.
+    """The cluster state according to the reachable nodes.
 
     Attributes:
-        status: the status from the leader. Without a leader, that of another node, marked as stale.
-        infos: the `NodeInfo` of each node that answered, by name.
-        silent: the names (or addresses) of nodes that did not answer, except the workers of pools.
-        problem: why the leader did not answer; None if it did, or was not asked.
-        cuts: pairs of nodes; messages from the first to the second are dropped by fault injection.
-        absent: for silent nodes on this machine: ``down`` or ``paused``.
-        clocks_ahead_ms: how far the clock of each node is ahead of this machine's, by name; negative if it is behind.
+        status: the leader's status or, without a leader, another node's, marked as stale.
+        infos: the `NodeInfo` of each reachable node, by name.
+        silent: the names (or addresses) of unreachable nodes, excluding pool workers.
+        problem: why the leader's status is unavailable; None if it was received or not requested.
+        cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
+        absent: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
+        clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
     """
 
     status: Status
@@ -53,12 +53,12 @@ class ClusterView(Record):
 
     @property
     def stale(self) -> bool:
-        """Whether the status may be old."""
+        """Whether the status may be out of date."""
         return self.status.read.stale
 
     @property
     def degraded(self) -> bool:
-        """Whether there is a problem with the leader, a node, a disk, a log, a state, or the copies of blobs."""
+        """Whether there is a problem with the leader, a node, a disk, a log, state consistency or blob replication."""
         return (
             self.stale
             or self.status.leader is None
@@ -74,7 +74,7 @@ class ClusterView(Record):
 
     @property
     def lacking_blobs(self) -> str:
-        """A text such as ``1 blob lost, 3 blobs with too few copies``; empty if all blobs have enough copies."""
+        """A summary such as ``1 blob lost, 3 blobs with too few copies``; empty if all blobs are fully replicated."""
         counts = {
             "lost": self.status.lost_blobs,
             "with too few copies": self.status.blobs_with_too_few_copies,
@@ -83,12 +83,12 @@ class ClusterView(Record):
 
     @property
     def different_states(self) -> dict[str, errors.RaftdError]:
-        """The members whose states differed from the leader's in the last comparison, with what to do about each."""
+        """An error with a hint for each member that diverged from the leader in the last consistency check, by name."""
         leader = probe.find_leader(self.infos.values())
         return {} if leader is None else {name: self._divergence_error(name) for name in leader.other_states}
 
     def _divergence_error(self, name: str) -> errors.RaftdError:
-        if name in self.infos:  # it would have ended if its state had differed from that of a majority
+        if name in self.infos:  # it would have exited had it diverged from a majority
             return errors.RaftdError(
                 f"the states of {name} and the leader differ, and no majority agrees",
                 "compare what they show with raftctl status --stale --address HOST:PORT, then replace the wrong one",
@@ -100,7 +100,7 @@ class ClusterView(Record):
 
     @property
     def old_versions(self) -> Mapping[str, str]:
-        """The version of each node that has an older one than another node, by name."""
+        """The versions of the nodes that are behind the newest version in the cluster, by name."""
         versions = {name: info.version for name, info in self.infos.items()}
         newest = max(versions.values(), key=_parse_version, default="")
         return {name: version for name, version in versions.items() if version != newest}
@@ -113,14 +113,14 @@ def _parse_version(version: str) -> tuple[int, ...]:
 async def view_cluster(
     router: Router, timeout_s: float, recent_count: int, *, stale: bool, leader_timeout_s: float
 ) -> ClusterView:
-    """Ask every node for its `NodeInfo` and, unless `stale`, the leader for the status of the cluster.
+    """Fetch every node's `NodeInfo` and, unless `stale` is set, the leader's status.
 
     Args:
-        timeout_s: how long the leader may take to answer.
-        leader_timeout_s: how long to wait for a leader while no node leads.
+        timeout_s: the timeout for the leader's response.
+        leader_timeout_s: how long to wait for an election if there is no leader.
 
     Raises:
-        NodeUnreachable: no node answers at all.
+        NodeUnreachable: no node is reachable.
     """
     request = None if stale else pb.StatusRequest(recent_count=recent_count)
     prober = probe.ClusterProbe(router, min(timeout_s, timeouts.CLUSTER_PROBE_S))
@@ -128,9 +128,7 @@ async def view_cluster(
     async def poll_leader() -> str:
         await prober.query(router.nodes.addresses, request, timeout_s)
         if all(info.role == "worker" for info in prober.infos.values()):
-            await prober.query_reported_leader(
-                request, timeout_s
-            )  # a task on a worker knows only its own node
+            await prober.query_reported_leader(request, timeout_s)  # a task on a worker knows no other node
         return "" if prober.status is not None or stale or not prober.infos else "no node leads"
 
     with contextlib.suppress(errors.WaitTimedOut):
@@ -143,7 +141,7 @@ async def view_cluster(
         problem = None if stale else prober.problem or _no_leader_error(status.quorum)
     router.nodes.learn_from(status)
     await prober.query_new()
-    # Ask the workers, too. They are not in the address book: they would get requests that only members can answer.
+    # Workers are queried separately. In the address book, they would receive requests that only members can serve.
     await prober.query_workers(
         [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
     )
@@ -151,7 +149,7 @@ async def view_cluster(
     pool_workers = {row.name for row in status.nodes if row.is_in_pool}
     unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
     if prober.status is not None:
-        # An old join file also names members that were replaced. The leader does not list them any more.
+        # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
     return ClusterView(
@@ -166,14 +164,14 @@ async def view_cluster(
 
 
 def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
-    """Return the error that explains why no leader has answered."""
+    """Return the error that explains why there is no leader."""
     if quorum.up <= quorum.voters // 2:
         return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters are up")
     return errors.NoLeader("no node leads")
 
 
 def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo]) -> Status | None:
-    """Choose the state to show when the leader does not answer, as the docstring of this module explains."""
+    """Select the status to show when the leader is unavailable, as described in the module docstring."""
     groups: dict[tuple[int, str | None], list[Status]] = defaultdict(list)
     for status in statuses:
         groups[status.read.term, status.read.leader].append(status)
@@ -185,7 +183,7 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
 
     group = max(groups.values(), key=lambda group: (len(group), max(map(log_position, group))))
     best = max(group, key=log_position)
-    leader = best.leader if best.leader in infos else None  # ignore a leader that does not answer
+    leader = best.leader if best.leader in infos else None  # ignore an unreachable leader
     voters = [node for node in best.nodes if node.role == "voter"]
     up = sum(1 for node in voters if node.name in infos)
     return replace(
@@ -197,7 +195,7 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
 
 
 def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
-    """Add the information that only each node itself has: its pid and its Raft role."""
+    """Add the fields that only each node itself knows, such as its pid and Raft role."""
 
     def merge(node: NodeRow) -> NodeRow:
         info = infos.get(node.name)
@@ -205,7 +203,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
             return replace(node, pid=None, raft_role="unknown")
         role = info.role
         if role == "leader" and node.name != status.leader:
-            role = "unknown"  # an old leader, which has not noticed yet that there is a new one
+            role = "unknown"  # a deposed leader that has not yet learned of its successor
         if node.name == status.leader:
             role = "leader"
         return replace(node, pid=info.pid or None, raft_role=role, incarnation=info.incarnation)
@@ -214,7 +212,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
 
 
 def _discount_absent(status: Status, absent: Mapping[str, str]) -> Status:
-    """Do not count voters as up if their processes are down or paused. The leader notices this only later."""
+    """Subtract voters whose processes are down or paused from the quorum, before the leader detects it."""
     absent_count = sum(
         1 for node in status.nodes if node.role == "voter" and node.reachable and node.name in absent
     )
@@ -225,6 +223,6 @@ def _discount_absent(status: Status, absent: Mapping[str, str]) -> Status:
 
 
 def find_truncated_nodes(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
-    """Return the nodes whose logs have lost acknowledged entries, according to the leader. They must be replaced."""
+    """Return the nodes that the leader reports as having lost acknowledged log entries. They must be replaced."""
     leader = probe.find_leader(infos)
     return () if leader is None else tuple(peer.name for peer in leader.peers if peer.progress == "lost")

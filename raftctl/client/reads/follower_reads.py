@@ -1,7 +1,6 @@
-"""Reading the state of the cluster from a follower, so that the leader has no work.
+"""Stale reads from a follower, which keep load off the leader.
 
-A follower can lack the latest changes, but gets them a moment later. If it is cut off from the leader, or does not
-answer, another node is asked.
+A follower may lag slightly. If it is unreachable or partitioned from the leader, reads fail over to another node.
 """
 
 from __future__ import annotations
@@ -20,25 +19,25 @@ from raftd.pb import scheduler_pb2 as pb
 
 
 class FollowerReads:
-    """Reads from one follower as long as it answers; from the leader only if no other node answers."""
+    """Reads from one follower while it is responsive, and from the leader only as a last resort."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
         self._leaderless: Counter[str] = Counter()
-        """How often each node has known no leader, by address. Such a node answers, but its state gets old."""
+        """How often each address reported no leader. Such a node still responds, but its state grows stale."""
 
     def absent(self) -> Mapping[str, str]:
-        """Return the nodes of this machine that cannot answer, by name, and why: ``down`` or ``paused``."""
+        """Return the process state of unavailable local nodes, by name: ``down`` or ``paused``."""
         return self._router.endpoints.absent()
 
     async def status(self, *, recent_count: int = 0) -> Status:
-        """Return the state of the cluster.
+        """Return the cluster status.
 
         Args:
-            recent_count: how many waiting and how many recently ended tasks to include.
+            recent_count: the number of pending tasks, and of recently finished tasks, to include.
 
         Raises:
-            NodeUnreachable: no node answers.
+            NodeUnreachable: no node is reachable.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
         status = wire.decode_status(await self.call(lambda stubs: stubs.scheduler.Status, request))
@@ -46,10 +45,10 @@ class FollowerReads:
         return status
 
     async def newest_jobs(self, count: int, *, unfinished: bool = False) -> tuple[Job, ...]:
-        """Return the latest jobs, or the latest unfinished ones, newest first.
+        """Return the most recent jobs, optionally only unfinished ones, newest first.
 
         Raises:
-            NodeUnreachable: no node answers.
+            NodeUnreachable: no node is reachable.
         """
         request = pb.ListJobsRequest(
             unfinished=unfinished, newest_first=True, page_size=count, options=pb.ReadOptions(stale=True)
@@ -58,10 +57,10 @@ class FollowerReads:
         return tuple(wire.decode_job(message, response.read) for message in response.jobs)
 
     async def watch(self, from_index: int) -> AsyncGenerator[WatchBatch, None]:
-        """Yield all changes from a log index on. If the node is lost, continue with another one.
+        """Yield all changes starting at a log index, failing over if the node is lost.
 
         Raises:
-            RaftdError: a node has refused the request, and others would refuse it too.
+            RaftdError: a node rejected the request with a non-retryable error.
         """
         next_index = from_index
         failover = Failover(self._router, prefer="follower", avoid=self._leaderless)
@@ -78,10 +77,10 @@ class FollowerReads:
                 await failover.on_failure(error)
 
     async def _stream_batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
-        """Yield what one node sends.
+        """Yield batches from one node.
 
         Raises:
-            Unavailable: the node is lost, or has known no leader for some seconds.
+            Unavailable: the node is unreachable, or has had no leader for several seconds.
         """
         name, leader = self._router.nodes.name_of(address), None
         request = pb.WatchRequest(from_index=next_index)
@@ -102,8 +101,8 @@ class FollowerReads:
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
     async def call(self, rpc: UnaryRpc[Req, Res], request: Req) -> Res:
-        """Send a request for a stale read. Raises NodeUnreachable if no node answers."""
-        # The caller shows the error and asks again, so give up early.
+        """Send a stale read request. Raises NodeUnreachable if no node is reachable."""
+        # Fail fast: the caller displays the error and retries.
         failover = Failover(
             self._router, 2 * timeouts.INITIAL_RPC_S, rounds=3, prefer="follower", avoid=self._leaderless
         )

@@ -1,6 +1,6 @@
-"""The history of a cluster: all attempts that are kept, as columns of numbers.
+"""The history of all retained attempts, in columnar form.
 
-It can have many rows, for example to draw them. As objects, they would need far more memory and time.
+Uses such as plotting need many rows, and one object per attempt would cost far more memory and time.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ OUTCOMES: dict[int, AttemptOutcome] = {
     else AttemptOutcome.RUNNING
     for name, number in pb.AttemptOutcome.items()
 }
-"""What the numbers in `AttemptHistory.outcomes` mean."""
+"""Decodes the values in `AttemptHistory.outcomes`."""
 
 
 class AttemptRow(Record):
-    """One attempt of an `AttemptHistory`.
+    """One attempt in an `AttemptHistory`.
 
     Attributes:
-        number: counts the attempts of a task, from 1.
-        ended_at_ms: None if it still runs. A lost attempt ended when its node was last heard.
-        name: the name of the task, or else its kind.
+        number: the attempt number within its task, starting at 1.
+        ended_at_ms: None while running. For a lost attempt, the time of the last contact with its node.
+        name: the task name, or its kind if unnamed.
     """
 
     task_id: str
@@ -50,17 +50,18 @@ class AttemptRow(Record):
 
 
 class AttemptHistory(Record):
-    """Attempts as columns: the values at one position belong to one attempt. `row` returns them together.
+    """Attempts as parallel arrays, with one position per attempt. Use `row` to decode one.
 
     Attributes:
-        task_ids: 17 for t17.
-        numbers: counts the attempts of a task, from 1.
-        nodes, names: positions in `texts`.
-        ended_at_ms: 0 if the attempt still runs.
-        outcomes: numbers of the enum ``AttemptOutcome`` in ``scheduler.proto``; 0 if the attempt still runs.
-        job_ids: 3 for j3; 0 if the task belongs to no job.
-        array_indexes: -1 if the task belongs to no array.
-        next_index: the log index from which `AsyncClient.watch` continues this history.
+        task_ids: numeric task ids: 17 for t17.
+        numbers: attempt numbers within each task, starting at 1.
+        nodes: node names, as indexes into `texts`.
+        names: task names, as indexes into `texts`.
+        ended_at_ms: finish times; 0 while running.
+        outcomes: values of the ``AttemptOutcome`` enum in ``scheduler.proto``; 0 while running.
+        job_ids: numeric job ids: 3 for j3; 0 outside a job.
+        array_indexes: -1 outside a job array.
+        next_index: the log index to pass to `AsyncClient.watch` to continue this history.
     """
 
     task_ids: array[int]
@@ -97,10 +98,10 @@ class AttemptHistory(Record):
 
 
 async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
-    """Return all attempts that a node knows. Ask a follower if one answers, so that the leader has no work.
+    """Fetch all retained attempts, preferably from a follower to keep load off the leader.
 
     Raises:
-        RaftdError: no node has sent more of the list for `timeout_s` seconds.
+        RaftdError: the download made no progress for `timeout_s` seconds.
     """
     failover = Failover(router, timeout_s, prefer="follower")
     while True:

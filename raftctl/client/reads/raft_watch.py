@@ -1,10 +1,7 @@
-"""Collects the Raft events of all nodes: elections, votes, cuts and so on.
+"""Merges the Raft events (elections, votes, partitions and so on) that each node records locally.
 
-Each node knows only its own events, so every node is asked.
-
-The clocks of machines differ. With its events, a node sends the time on its clock. This moment lies between the request
-and the answer. If the node's clock shows another time, all times of this node are moved by the difference. On one
-machine all clocks agree, so nothing is moved.
+To correct for clock skew, each node reports its current time, which must lie between the request and the response. If
+it does not, all that node's timestamps are shifted by the difference. Nodes on this machine are never shifted.
 """
 
 from __future__ import annotations
@@ -20,18 +17,17 @@ from raftctl.client.routing.router import Router
 from raftd.pb import admin_pb2 as pb
 
 BATCH_WINDOW_S = 0.2
-"""New events are collected for this long, so that those of different nodes can be sorted by time."""
+"""Events are buffered for this long, so that those from different nodes can be sorted by time."""
 DISCOVERY_INTERVAL_S = 3.0
-"""If nothing has happened for this long, look for new members."""
+"""Look for new members after this long without events."""
 RECONNECT_DELAY_S = 0.5
 
 
 class RaftWatcher:
-    """Asks all nodes for their Raft events.
+    """Streams Raft events from all nodes.
 
     Args:
-        router: finds the nodes.
-        timeout_s: after this many seconds without an answer, a node is reported as silent.
+        timeout_s: a node that does not respond within this time is reported as unreachable.
     """
 
     def __init__(self, router: Router, timeout_s: float) -> None:
@@ -41,16 +37,16 @@ class RaftWatcher:
         self._known_since_ms: dict[str, float] = {}
         self._errors: dict[str, errors.RaftdError] = {}
         self._reported: set[str] = set()
-        """The addresses of the nodes that were reported as silent, and have not answered since."""
+        """The addresses that were reported as unreachable and have not responded since."""
         self._last_numbers: dict[tuple[str, int], int] = {}
-        """The number of the last event, by node and start. On a new connection, a node sends all its events again."""
+        """The last event number by node and start time, to deduplicate the events replayed after a reconnect."""
         self._changed = asyncio.Event()
 
     async def watch(self, *, follow: bool) -> AsyncGenerator[RaftUpdate, None]:
-        """Yield what all nodes know now, in one update. With `follow`, continue with new events.
+        """Yield all past events in one update and then, if `follow` is set, new ones as they occur.
 
         Raises:
-            RaftdError: no node answers, or all refuse to.
+            RaftdError: every node is unreachable or rejected the request.
         """
         await probe.discover_members(self._router, self._timeout_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
@@ -83,7 +79,7 @@ class RaftWatcher:
             await asyncio.gather(*readers.values(), return_exceptions=True)
 
     def _flush(self) -> RaftUpdate:
-        """Return what has arrived since the last call."""
+        """Return and clear the buffered events and errors."""
         events = sorted(self._events, key=lambda event: event.at_ms)
         unreachable = {name: error.message for name, error in self._errors.items()}
         update = RaftUpdate(tuple(events), self._known_since_ms, unreachable)
@@ -92,12 +88,12 @@ class RaftWatcher:
         return update
 
     async def _read(self, address: str, *, follow: bool) -> None:
-        """Receive the events of one node. With `follow`, connect again whenever the connection has ended."""
+        """Receive one node's events. If `follow` is set, reconnect whenever the stream closes."""
         while True:
             try:
                 await self._receive(address, follow=follow)
             except errors.NotLeader:
-                return  # a worker, which has no Raft events; a task knows the address of its own worker
+                return  # workers have no Raft events, but a task's address book includes its own worker
             except errors.RaftdError as error:
                 if address not in self._reported:
                     self._reported.add(address)

@@ -1,12 +1,12 @@
-"""`resolve`: the one function that says which tasks and jobs a word means, for the SDK and the command line.
+"""Resolves selectors to tasks and jobs, for both the SDK and the CLI.
 
-``t17``, ``j3``  A task, and a job. A number without a letter is a task; for a command about jobs, it is a job.
-``t3-t9``        A range, also of jobs. The letters can be left out.
-``last``         What was submitted last from this terminal, or else by this user: a task, or the job of an array or a
-                 graph, and what a retry has brought back with it. For a command about jobs, it is the last job.
-``map``          Any other word is a name. It means the user's newest submission with this name, and all older ones
-                 that have not ended.
-``t1,j2,map``    A list of the above. If something has the whole word as its name, the word is this name.
+``t17``, ``j3``  A task id or a job id. A bare number is a task id, except in job commands.
+``t3-t9``        A range of tasks or jobs. The prefixes are optional.
+``last``         The latest submission from this terminal, or else by this user: a task, or the job of an array or
+                 graph, plus the dependents that a retry requeued. In job commands, the latest job.
+``map``          Anything else is a name. It selects the user's newest submission with that name, and all older
+                 unfinished ones.
+``t1,j2,map``    A list of the above, unless the whole string is an existing name.
 """
 
 import os
@@ -31,17 +31,17 @@ BATCH_SIZE = 10_000
 CANCEL_ROUNDS = 3
 
 MAX_JOBS = 500
-"""How many of the newest jobs are searched for a name that none of their tasks has, such as that of an ended graph."""
+"""The number of recent jobs searched for a name that none of their tasks carries, such as a finished graph's."""
 
 AGE_WARNING_MS = 3_600_000
-"""If a name means something that ended longer ago, a note says so. A newer record may have been purged."""
+"""Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
 
 _RANGE = re.compile(r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?")
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
 
 
 class TaskReader(Protocol):
-    """The part of `AsyncClient` that this module needs."""
+    """The subset of `AsyncClient` that this module needs."""
 
     place: str
 
@@ -57,17 +57,17 @@ class TaskReader(Protocol):
 
 
 class Resolution(Record):
-    """The tasks and jobs that one id, name or ``last`` means.
+    """The tasks and jobs that one id, name or ``last`` selects.
 
     Attributes:
-        newest: the one for commands that need exactly one.
-        others: further ones, the oldest first.
-        name, owner: what was searched for; empty if the word is not a name. Only names have the following fields.
-        unfinished: those that have not ended, in the order in which to cancel them. This includes older jobs that
-            `find_newest` continues, because a change of a job does not reach the tasks that it reuses.
-        ignored: those of `others` whose outcome does not count, because they are being cancelled.
-        last_task: the number of the last task that was submitted with `find_newest`.
-        age: how long ago `find_newest` has ended, if that is more than `AGE_WARNING_MS`.
+        newest: the id for commands that need exactly one.
+        others: the remaining ids, oldest first.
+        name, owner: the search criteria. These and the following fields are set only for names.
+        unfinished: the unfinished ids, in cancellation order. This includes older jobs that `newest` resumes, because
+            an operation on a job does not affect the tasks that it reuses.
+        ignored: the ids in `others` that are being cancelled, so their outcome does not count.
+        last_task: the number of the last task submitted with `newest`.
+        age: how long ago `newest` finished, if that exceeds `AGE_WARNING_MS`.
     """
 
     newest: str
@@ -81,12 +81,12 @@ class Resolution(Record):
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """All of them."""
+        """All selected ids."""
         return (*self.others, self.newest) if self.name else (self.newest, *self.others)
 
     @property
     def ambiguity_warning(self) -> str:
-        """What to tell the user if only `find_newest` is used; empty if that leaves nothing out."""
+        """The warning to show when only `newest` is used; empty if nothing would be skipped."""
         others = [ident for ident in self.others if self.name and ident not in self.ignored]
         listing = " ".join(others[:5]) + " ..." * (len(others) > 5)
         return (
@@ -104,25 +104,25 @@ async def resolve(
     prefer_jobs: bool = False,
     stale: bool = False,
 ) -> list[Resolution]:
-    """Return what these words mean. Do not check that an id exists.
+    """Resolve selectors. Explicit ids are not checked for existence.
 
     Args:
-        own: never take the name of another owner. Otherwise, that is done if the user has nothing with this name.
-        runs: the name of a schedule means only its runs.
-        prefer_jobs: a number and ``last`` mean a job.
-        stale: let any node answer.
+        own: match only the user's own names, instead of falling back to those of other owners.
+        runs: resolve a schedule's name to its runs only.
+        prefer_jobs: interpret bare numbers and ``last`` as jobs.
+        stale: allow stale reads from any node.
 
     Raises:
-        InvalidRequest: a word is empty, or a range is invalid.
-        UnknownName: nothing has this name.
-        NotFound: a word is ``last``, and the user has submitted nothing; or with `runs`, a schedule has had no run.
+        InvalidRequest: a selector is empty, or a range is invalid.
+        UnknownName: a name matches nothing.
+        NotFound: there is no submission for ``last``, or `runs` is set and a schedule has not run yet.
     """
     resolutions: list[Resolution] = []
     for selector in selectors:
-        if not selector:  # usually a shell variable that is not set
+        if not selector:  # usually an unset shell variable
             raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
         if selector == LAST:
-            client._save_last()
+            client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             resolutions.append(
                 await (_resolve_last_job if prefer_jobs else _resolve_last)(client, stale=stale)
             )
@@ -149,7 +149,7 @@ async def resolve(
 
 
 async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, runs: bool = False) -> str:
-    """Return the one task or job that a word means, as `resolve` does. Warn if a name means others, too."""
+    """Resolve a selector to a single id, warning if a name is ambiguous. See `resolve`."""
     resolution, *others = await resolve(client, [selector], own=own, runs=runs)
     if others:
         raise InvalidRequest(
@@ -161,17 +161,17 @@ async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, r
 
 
 def unknown_name_error(name: str) -> UnknownName:
-    """Return the error for a name that nothing has."""
+    """Return the error for a name that matches nothing."""
     return UnknownName(f"there is no task, job or name {name!r}", "raftctl task list, or raftctl job list")
 
 
 def is_task_id(selector: str) -> bool:
-    """Return whether a word is the id of one task."""
+    """Return whether a selector is a single task id."""
     return selector.removeprefix("t").isdecimal()
 
 
 def is_selector(text: str) -> bool:
-    """Return whether a text selects tasks or jobs other than by name: an id, range or keyword, or a list of them."""
+    """Return whether a string is an id, range or keyword, or a list of them, rather than a name."""
     return all(part in (LAST, ALL) or _RANGE.fullmatch(part) or is_task_id(part) for part in text.split(","))
 
 
@@ -197,7 +197,7 @@ def get_id(item: Task | Job) -> str:
 
 
 def last_run_id(schedule: Task) -> str:
-    """Return the last run of a schedule. Raises NotFound if it has had none."""
+    """Return the id of a schedule's latest run. Raises NotFound if it has not run yet."""
     if schedule.schedule is None or schedule.schedule.last_run is None:
         raise NotFound(
             f"the schedule {schedule.task_id} has not run yet", f"raftctl task info {schedule.task_id}"
@@ -211,11 +211,11 @@ def last_run_id(schedule: Task) -> str:
 async def find_newest(
     client: TaskReader, name: str, owner: str, *, runs: bool = False, stale: bool = False
 ) -> Task | Job | None:
-    """Return the newest task, job or schedule with this name; None if there is none.
+    """Return the newest task, job or schedule with this name, or None.
 
     Args:
-        owner: only those of this owner; empty for all.
-        runs: the runs of schedules count, too.
+        owner: restrict the search to this owner, unless empty.
+        runs: include scheduled runs.
     """
     candidate: Task | None = None
     tasks = client.tasks(name=name, owner=owner, without_runs=not runs, newest_first=True, stale=stale)
@@ -242,12 +242,12 @@ def _is_retry_in_array(task: Task) -> bool:
 
 
 def _submission_id(task: Task) -> str:
-    """Return the job for a task of an array, and else the task. The tasks of a graph have names of their own."""
+    """Return the job id for an array task, and otherwise the task id: graph tasks are named individually."""
     return task.job_id if task.job_id and task.array_index is not None else task.task_id
 
 
 async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
-    """Return the meaning of a name, given its newest submission."""
+    """Build a name's resolution from its newest submission and all unfinished work with that name."""
     name, owner, ident = latest.name, latest.owner, get_id(latest)
     tasks = [item async for item in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
     jobs = [
@@ -260,7 +260,7 @@ async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, s
         if isinstance(latest, Task) and latest.schedule is not None:
             is_new = latest.schedule.last_run is None and (tasks or jobs)
             ident = get_id((tasks or jobs)[-1]) if is_new else last_run_id(latest)
-    else:  # a run by hand with the same name does not hide the schedule
+    else:  # a manual run with the same name does not shadow the schedule
         ident = next((item.task_id for item in tasks if item.schedule is not None), ident)
     standalone, superseded = await _split_by_job(client, tasks, jobs, ident, stale=stale)
     items: list[Task | Job] = [*jobs, *standalone]
@@ -272,7 +272,7 @@ async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, s
         tuple(map(get_id, others)),
         name,
         owner,
-        # Running work comes last, because its end frees slots. Newer work comes first, because it may wait for older.
+        # Cancel running work last, because that frees slots, and newer work first, because it may depend on older work.
         unfinished=tuple(
             map(get_id, sorted(items, key=lambda item: (_is_running(item), -_last_task_number(item))))
         ),
@@ -287,9 +287,9 @@ async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, s
 async def _split_by_job(
     client: TaskReader, tasks: Sequence[Task], jobs: Sequence[Job], latest: str, *, stale: bool
 ) -> tuple[list[Task], set[str]]:
-    """Return the tasks that none of these jobs reaches, and the jobs of which `latest` has all unfinished tasks.
+    """Return the tasks that none of `jobs` covers, and the jobs whose unfinished tasks all belong to `latest`.
 
-    After ``--resume``, the older job can have failures that the newest one repairs, so its outcome must not count.
+    After ``--resume``, the newest job reruns the older job's failures, so the older outcome must not count.
     """
     job_ids = {job.job_id for job in jobs}
     standalone = {task.task_id: task for task in tasks if task.job_id not in job_ids}
@@ -301,9 +301,7 @@ async def _split_by_job(
             await client.current_task_ids(job.job_id, stale=stale)
         )
         for task_id in remaining[job.job_id]:
-            if (
-                parse_id(task_id) >= job.first_task_id
-            ):  # cancelling a job leaves the older tasks that it reuses
+            if parse_id(task_id) >= job.first_task_id:  # cancelling a job spares the tasks it reuses
                 standalone.pop(task_id, None)
     return [*standalone.values()], {
         job_id for job_id, ids in remaining.items() if ids and ids <= remaining.get(latest, set())
@@ -323,20 +321,20 @@ def _is_running(item: Task | Job) -> bool:
 
 
 def _is_cancelled(item: Task | Job) -> bool:
-    """Return whether a user has cancelled it. A timeout and ``--max-failures`` stop work, too, but as a failure."""
+    """Return whether a user cancelled the work. Timeouts and ``--max-failures`` also stop it, but count as failures."""
     if isinstance(item, Task):
         return item.last_attempt is not None and item.last_attempt.cancelling
     return item.stopping and not 0 < item.max_failures <= item.failed
 
 
-# --- changing --------------------------------------------------------------------------------------------------------
+# --- bulk operations --------------------------------------------------------------------------------------------------
 
 BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
-"""Changes the tasks and jobs with these ids in one request, and returns the reply for each."""
+"""Applies an operation to these ids in one request, and returns a reply for each."""
 
 
 async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOperation) -> list[Affected]:
-    """Change what these words mean now. Of a name, leave out what has ended, unless all of it has."""
+    """Apply an operation to the selected work. For a name, skip finished work unless all of it has finished."""
     resolutions = await resolve(client, selectors, own=True)
     replies = await _send_all(
         [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids], send
@@ -347,10 +345,10 @@ async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOper
 async def cancel(
     client: TaskReader, selectors: Iterable[str], send: BatchOperation, *, prefer_jobs: bool = False
 ) -> list[list[Affected]]:
-    """Cancel what these words mean, and what gets one of their names meanwhile. Return the replies for each word.
+    """Cancel the selected work, including concurrent submissions under the same names. Return the replies per selector.
 
     Raises:
-        Rejected: new work still gets a name after `CANCEL_ROUNDS` rounds.
+        Rejected: new work is still being submitted under a name after `CANCEL_ROUNDS` rounds.
     """
     groups = [await resolve(client, [selector], own=True, prefer_jobs=prefer_jobs) for selector in selectors]
     ids = [ident for resolutions in groups for item in resolutions for ident in (*item.unfinished, *item.ids)]
@@ -383,9 +381,9 @@ async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affec
 
 
 class WaitSet:
-    """What a wait for some words must wait for. Call `next` and wait for its result, until that is empty.
+    """The growing set of tasks and jobs that a wait covers. Wait for the ids from `next` until it returns none.
 
-    No unfinished task is missed: tasks are listed in ascending order, new ones have higher ids, and ended ones stay so.
+    No unfinished task is missed: tasks are listed in ascending order, new ones have higher ids, and finishing is final.
     """
 
     def __init__(self, client: TaskReader, resolutions: Sequence[Resolution]) -> None:
@@ -396,15 +394,13 @@ class WaitSet:
 
     @property
     def counted(self) -> list[str]:
-        """The tasks and jobs so far whose outcome counts."""
+        """The ids returned so far whose outcome counts."""
         return [ident for ident, is_counted in self._is_counted.items() if is_counted]
 
     async def next(self) -> list[str]:
-        """Return what the words mean; later, what has got one of their names since."""
+        """Return the selected ids on the first call, and afterwards those newly submitted under the same names."""
         while True:
-            with suppress(
-                Unavailable
-            ):  # as in every wait. No pause is necessary, because a read takes time to fail
+            with suppress(Unavailable):  # waits outlast outages; reads fail slowly, so no backoff is needed
                 updates = [
                     await self._refresh(item) for item in self._resolutions if item.name or not self._started
                 ]
@@ -413,7 +409,7 @@ class WaitSet:
         targets: dict[str, bool] = {}
         for resolution, ids in updates:
             for ident in ids:
-                if is_job(ident) or ident not in self._is_counted:  # a retry can make a job unfinished again
+                if is_job(ident) or ident not in self._is_counted:  # a retry can reopen a finished job
                     targets[ident] = targets.get(ident, False) or ident not in resolution.ignored
         self._is_counted |= targets
         return list(targets)
@@ -428,7 +424,7 @@ class WaitSet:
         return resolution, ids
 
     async def _find_new(self, previous: Resolution) -> tuple[Resolution, list[str]]:
-        """Return what a name means now, and what is new or unfinished, except schedules and their endless runs."""
+        """Resolve a name again, and also return its new or unfinished ids, except schedules and their endless runs."""
         client, name, owner = self._client, previous.name, previous.owner
         latest = await find_newest(client, name, owner)
         if latest is None:
@@ -440,7 +436,7 @@ class WaitSet:
         async with aclosing(
             client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
         ) as tasks:
-            async for task in tasks:  # also those that have come and failed during the last round
+            async for task in tasks:  # includes tasks that were submitted and failed during the last round
                 if parse_id(task.task_id) <= previous.last_task:
                     break
                 if not task.cron and (not _is_retry_in_array(task) or task.task_id in resolution.unfinished):
@@ -448,7 +444,7 @@ class WaitSet:
         return resolution, ids[::-1]
 
     async def _exclude_self(self, self_id: str, ident: str) -> list[str]:
-        """Leave out the task that runs this program, which would wait for itself. Replace its job by the others."""
+        """Exclude the current task, which would wait for itself. Expand its job into the sibling tasks."""
         if not is_job(ident) or self_id not in await self._client.current_task_ids(ident):
             return [] if ident == self_id else [ident]
         return [task.task_id async for task in self._client.tasks(job_id=ident) if task.task_id != self_id]
@@ -458,7 +454,7 @@ class WaitSet:
 
 
 def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
-    """Return the ids in a range. A single id is a range, too."""
+    """Return the ids in a range, which may be a single id."""
     prefix = match[1] or match[3] or default_prefix
     first, final = int(match[2]), int(match[4] or match[2])
     example = f"{prefix}3-{prefix}9"
@@ -472,9 +468,9 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
 
 
 async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
-    """Return the task or job that was submitted last from this terminal, or else the last one of this user.
+    """Resolve ``last`` to the latest submission from this terminal, or else by this user.
 
-    The further ids are those of the tasks that it has brought back, if it was a retry.
+    For a retry, `Resolution.others` holds the requeued dependents.
     """
     last_task, revived = await _load_last_task(client, stale=stale)
     if last_task is not None:
@@ -486,7 +482,7 @@ async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:
 
 
 async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
-    """Return the job that was submitted last from this terminal, or else the last one of this user."""
+    """Resolve ``last`` to the latest job from this terminal, or else by this user."""
     last_task, _ = await _load_last_task(client, stale=stale)
     if last_task is not None and last_task.job_id is not None:
         return Resolution(last_task.job_id)
@@ -497,7 +493,7 @@ async def _resolve_last_job(client: TaskReader, *, stale: bool) -> Resolution:
 
 
 async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:
-    """Return the task that was submitted last from this terminal, or None, and those that came back with it."""
+    """Return the latest task submitted from this terminal, or None, and the ids requeued with it."""
     ids, request_id = last.load_submission(client.place)
     if not ids:
         return None, []
@@ -506,5 +502,5 @@ async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | No
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:
         return None, []
-    # Another cluster with this name or address can have a task with the same id, but not with the same request id.
+    # Another cluster with this name or address could have the same task id, but not the same request id.
     return (task, revived) if task.request_id == request_id else (None, [])

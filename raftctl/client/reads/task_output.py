@@ -1,4 +1,4 @@
-"""Downloads of the output of tasks. If a connection breaks, another node is asked."""
+"""Streams task output, with failover."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import STDOUT_RESULT_BYTES
 
 CONFIRM_BYTES = 4 * 1024 * 1024
-"""After this many bytes, a program that reads a complete output confirms them. Its node then deletes them."""
+"""A consuming reader confirms output after this many bytes, which lets the node delete it."""
 
 CONFIRM_IDLE_S = 0.1
-"""If no output arrives for this long, everything is confirmed: the task may wait until its node has space again."""
+"""Confirm everything after this long without output: the task may be blocked until its node frees space."""
 
 CONFIRM_TIMEOUT_S = 10.0
 
 IDLE_WAKEUP_S = 60.0
-"""How often a program that need not confirm anything wakes up while no output arrives."""
+"""How often a non-consuming reader wakes up on an idle stream."""
 
 BACKOFF_RANGE_S = (0.5, 1.0)
-"""The first and the longest pause after all nodes have failed. They are long, so that a node can restart meanwhile."""
+"""The initial and maximum delay between failover rounds, long enough for a node to restart."""
 
 FAILOVER_ROUNDS = 4
-"""How often all nodes are asked."""
+"""How many times each node is tried."""
 
 CONSUME_ROUNDS = 60
-"""How often all nodes are asked before a program loses a complete output."""
+"""The same for a consuming reader, which loses the output if it gives up."""
 
 REPORT_AFTER_FAILURES = 2
-"""Tell the caller after this many failures in a row. After a single one, another node usually answers."""
+"""Report an interruption after this many consecutive failures. Failover usually hides a single one."""
 
 
 def inline_stdout(task: Task) -> bytes | None:
-    """Return all of a program's stdout if the record of its task has it. The record survives the loss of the node."""
+    """Return a shell task's complete stdout if it is stored in the task record, which survives the node's loss."""
     if task.kind != "shell" or task.state is not TaskState.SUCCEEDED or task.hidden:
         return None
     stdout = b"" if task.result is None else task.result.inline
@@ -48,17 +48,17 @@ def inline_stdout(task: Task) -> bytes | None:
 
 
 class OutputCursor:
-    """Drops output that the caller already has. After a reconnect, the node sends all output again."""
+    """Tracks the delivered output, to deduplicate what a node replays after a reconnect."""
 
     def __init__(self) -> None:
         self._offsets = dict.fromkeys(OutputStream, 0)
 
     def offsets(self) -> tuple[int, int]:
-        """Return up to which positions of stdout and stderr the caller has everything."""
+        """Return the offsets up to which stdout and stderr have been delivered."""
         return self._offsets[OutputStream.STDOUT], self._offsets[OutputStream.STDERR]
 
     def advance(self, chunk: LogChunk) -> LogChunk | None:
-        """Return the part of a chunk that is new, or None."""
+        """Advance past a chunk. Return its undelivered part, or None."""
         overlap = max(self._offsets[chunk.stream] - chunk.offset, 0)
         size = chunk.left_out_bytes or len(chunk.data)
         if overlap >= size:
@@ -73,11 +73,11 @@ class OutputCursor:
 async def read_output(
     router: Router, request: pb.LogsRequest, on_interruption: Callable[[str], None] | None
 ) -> AsyncGenerator[LogChunk, None]:
-    """Yield the output of a task's attempt, as `AsyncClient.logs` describes.
+    """Yield an attempt's output. See `AsyncClient.logs`.
 
     Raises:
-        TaskNotFound, LogsGone: there is no output to show.
-        Unavailable: no node can send it.
+        TaskNotFound, LogsGone: the output does not exist.
+        Unavailable: no node can serve it.
     """
     cursor, failures = OutputCursor(), 0
     failover = Failover(
@@ -105,7 +105,7 @@ async def read_output(
 async def _read_from(
     router: Router, address: str, request: pb.LogsRequest, cursor: OutputCursor
 ) -> AsyncGenerator[LogChunk, None]:
-    """Yield what one node sends and the caller does not have yet. If the request says so, confirm it."""
+    """Yield undelivered output from one node, confirming it if ``request.consume`` is set."""
     confirmed_bytes = 0
     idle_s = CONFIRM_IDLE_S if request.consume else IDLE_WAKEUP_S
     responses = router.stream(
@@ -124,13 +124,13 @@ async def _read_from(
                 await _confirm(router, address, request, cursor)
                 confirmed_bytes = read_bytes
     if request.consume and sum(cursor.offsets()) > confirmed_bytes:
-        # If this fails, the caller has everything all the same, and the node gives up by itself.
+        # Best effort: the caller already has all output, and the node eventually times out.
         with contextlib.suppress(errors.Unavailable):
             await _confirm(router, address, request, cursor)
 
 
 async def _confirm(router: Router, address: str, request: pb.LogsRequest, cursor: OutputCursor) -> None:
-    """Tell the node that runs the attempt how much of the output the caller has."""
+    """Confirm the delivered offsets to the node that runs the attempt."""
     stdout_bytes, stderr_bytes = cursor.offsets()
     confirmation = pb.ConfirmOutputRequest(
         task_id=request.task_id,

@@ -1,8 +1,7 @@
-"""Watching the changes of the cluster, and waiting for tasks and jobs.
+"""Watches cluster changes, and waits for tasks and jobs.
 
-The client reads a stream of changes from the leader. If the stream breaks, the client opens a new one to another node.
-If the leader is isolated or paused, the stream does not break, but no more changes arrive. So another node reports when
-the leader changes (`leaders`), and the client continues there.
+The client streams changes from the leader, and fails over if the stream breaks. A partitioned or paused leader keeps
+the stream open without sending anything, so `leader_watch` detects leader changes through another node.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_FILTER_IDS = 100_000
-"""Nodes refuse a watch that names more tasks. A wait for more of them watches all changes."""
+"""Nodes reject a watch with more task ids, so a larger wait watches all changes instead."""
 
 
 class WatchFilter(Record):
-    """The changes that a watch yields; empty fields select all.
+    """Selects the changes that a watch yields. Empty fields match everything.
 
     Attributes:
-        job_id: a job. The watch also yields the changes of its tasks, unless `without_tasks` is set.
-        to_index: end after the changes of this log entry; 0 never ends.
+        job_id: a job, including its tasks unless `without_tasks` is set.
+        to_index: the last log index to include; 0 watches indefinitely.
     """
 
     job_id: str = ""
@@ -43,17 +42,15 @@ class WatchFilter(Record):
 
 
 class _LeaderChanged(Exception):
-    """Another node leads. This is not an interruption that the caller must know about."""
+    """The watch must move to a new leader. This is not reported as an interruption."""
 
 
 class Watcher:
-    """Receives the changes of the cluster, and waits for tasks and jobs.
+    """Streams cluster changes, and waits for tasks and jobs.
 
     Args:
-        router: finds the nodes.
-        timeout_s: how long to repeat a short request, in seconds.
-        waiting: if the client runs in a task, tells the node when that task waits for others. The node can then run
-            another task in the meantime.
+        timeout_s: how long to retry a unary request.
+        notifier: inside a task, reports waits to the node, which can then run another task meanwhile.
     """
 
     def __init__(self, router: Router, timeout_s: float, notifier: WaitNotifier) -> None:
@@ -62,22 +59,22 @@ class Watcher:
         self._timeout_s = timeout_s
 
     async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
-        """Yield all changes from log index `from_index` on; 0 means only new changes.
+        """Yield all changes starting at log index `from_index`, or only new ones if it is 0.
 
-        If the connection breaks, yield a batch that says why, and reconnect.
+        If the connection breaks, yield a batch with the reason and reconnect.
 
         Raises:
-            RaftdError: a node has refused the request, and others would refuse it too.
+            RaftdError: a node rejected the request with a non-retryable error.
         """
         next_index = from_index
-        reported = False  # yield each interruption once, however many tries it takes to reconnect
+        reported = False  # report each interruption once, however many retries it takes
         failover = Failover(self._router)
         while True:
             try:
                 address = await failover.next()
                 if next_index == 0:
                     next_index = await self._fetch_next_index()
-                    continue  # the answer may have come from a new leader
+                    continue  # the response may have come from a new leader
                 request = pb.WatchRequest(
                     from_index=next_index,
                     to_index=scope.to_index,
@@ -92,7 +89,7 @@ class Watcher:
                         yield replace(batch, next_index=next_index)
                 return
             except _LeaderChanged:
-                failover.restart()  # continue with the new leader, even if it has failed before
+                failover.restart()  # try the new leader even if it failed earlier
             except errors.Unavailable as error:
                 if not reported:
                     reported = True
@@ -100,7 +97,7 @@ class Watcher:
                 await failover.on_failure(error)
 
     async def _fetch_next_index(self) -> int:
-        """Ask the leader for the index of the next log entry."""
+        """Fetch the next log index from the leader."""
         response = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
         self._router.nodes.learn_from(wire.decode_status(response))
         return response.read.applied_index + 1
@@ -108,10 +105,10 @@ class Watcher:
     async def _stream_batches(
         self, address: str, request: pb.WatchRequest
     ) -> AsyncGenerator[WatchBatch, None]:
-        """Yield what one node sends. Return when it has sent everything up to `to_index`.
+        """Yield batches from one node, up to ``request.to_index``.
 
         Raises:
-            _LeaderChanged: another node leads.
+            _LeaderChanged: another node became the leader.
             RaftdError: the stream failed.
         """
         leader_change = asyncio.create_task(wait_for_new_leader(self._router, address))
@@ -143,20 +140,19 @@ class Watcher:
         on_ended: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> dict[str, Task]:
-        """Wait until all tasks have ended, without a time limit. Return the tasks by id.
+        """Wait indefinitely for the tasks to finish, and return them by id.
 
-        If a large job is cancelled, some of its tasks have no record. They are not in the result.
+        Some tasks of a large cancelled job have no record, and are omitted.
 
         Args:
-            task_ids: the tasks.
-            job_id: the job that all of them belong to; empty if there is none, or if it is not known.
-            read_tasks: returns the tasks, and the index of the last log entry that their state includes.
-            on_ended: called with each task when it ends.
-            on_interruption: called with the reason when the connection to the cluster is lost. The wait continues.
+            job_id: the job that contains all the tasks; empty if there is none or it is unknown.
+            read_tasks: returns the tasks and the applied index of that read.
+            on_ended: called with each task as it finishes.
+            on_interruption: called with the reason when the connection is lost. The wait continues.
         """
         unfinished_ids = set(task_ids)
         finished: dict[str, Task] = {}
-        job_finished = False  # all tasks of the job have ended
+        job_finished = False
 
         def observe(task: Task) -> None:
             if task.task_id in unfinished_ids:
@@ -190,11 +186,10 @@ class Watcher:
         return finished
 
     async def wait_job(self, job_id: str, read_job: Callable[[], Awaitable[tuple[Job, int]]]) -> Job:
-        """Wait until all tasks of a job have ended, without a time limit. Return the job.
+        """Wait indefinitely for all tasks in a job to finish, and return the job.
 
         Args:
-            job_id: the job.
-            read_job: returns the job, and the index of the last log entry that its state includes.
+            read_job: returns the job and the applied index of that read.
         """
         job: Job
 
@@ -215,11 +210,10 @@ class Watcher:
     async def _read_and_watch(
         self, read: Callable[[], Awaitable[int]], scope: WatchFilter
     ) -> AsyncGenerator[WatchBatch, None]:
-        """Read the current state, and then yield all later changes. The first batch is empty.
+        """Read the current state, then yield an empty batch followed by all later changes.
 
         Args:
-            read: reads the state, and returns the index of the last log entry that it includes. It is called again if
-                changes are missing.
+            read: reads the state and returns its applied index. It is called again after a gap in the stream.
         """
         index = await _retry_read(read)
         yield WatchBatch(changes=(), next_index=index + 1)
@@ -231,5 +225,5 @@ class Watcher:
 
 
 async def _retry_read(read: Callable[[], Awaitable[int]]) -> int:
-    """Repeat a read until it is answered. No pause is necessary, because each read takes some time before it fails."""
+    """Retry a read until the cluster is available. Reads fail slowly, so no backoff is needed."""
     return await retry(read, lambda error: isinstance(error, errors.Unavailable), backoff=False)

@@ -1,13 +1,15 @@
-"""How a request finds a node that can answer it.
+"""Request routing and failover.
 
-Each module uses only those before it:
+Each module imports only those listed before it:
 
-- `limits`: how long the client waits for a node
-- `failures`: the errors of the SDK for those of gRPC
-- `addresses`: what the client knows about the nodes: their names, which one leads, which ones answer
-- `channels`: sends a request to one node
-- `failover`: the loop that tries one node after the other. Read this one first.
-- `leaders`: notices that the node for which the client waits is not the leader any more
-- `router`: sends a request to the cluster
-- `survey`, `diagnosis`: ask all nodes at the same time, and explain why none could answer
+- `timeouts`: timeouts and backoff delays
+- `rpc_errors`: maps gRPC errors to SDK errors
+- `addresses`: the known nodes, their reachability and the leader
+- `channels`: RPCs to a single node
+- `failover`: the retry loop across nodes. Start here.
+- `leader_watch`: detects a leader change during a pending request
+- `router`: RPCs to the cluster
+- `probe`, `diagnosis`: query all nodes concurrently, and explain an outage
+- `sender`: adds the client's default timeout and the diagnosis to `router`
+- `polling`, `wait_notifier`: poll for a condition, and report a blocked task to its node
 """

@@ -1,4 +1,4 @@
-"""`ChannelPool`: sends a request to one node, and notes in the address book what the answer shows."""
+"""gRPC channels, and RPCs to individual nodes. Each outcome updates the address book."""
 
 from __future__ import annotations
 
@@ -28,20 +28,19 @@ from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 UnaryRpc: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
-"""Chooses a method of a node's API, such as ``lambda s: s.scheduler.Get``."""
+"""Selects an RPC from a node's stubs, such as ``lambda s: s.scheduler.Get``."""
 StreamRpc: TypeAlias = "Callable[[Stubs], aio.UnaryStreamMultiCallable[Req, Res]]"
 
-# Otherwise gRPC restarts its threads in each fork of the program, such as a manager or a pool of multiprocessing, and
-# the fork often crashes. Tasks get `os.environ`, which `putenv` does not change.
+# With fork support, gRPC restarts its threads in every forked child, such as a multiprocessing manager or pool, which
+# often crashes it. `putenv` bypasses `os.environ`, so tasks do not inherit the setting.
 os.putenv("GRPC_ENABLE_FORK_SUPPORT", os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "0"))
 
 
 def _should_log(record: logging.LogRecord) -> bool:
-    """Return False for two harmless errors of gRPC, which asyncio would print with a traceback.
+    """Filter out two harmless gRPC errors that asyncio would log with a traceback.
 
-    If a program uses several event loops, for example because it has two clients, gRPC wakes all of them for each
-    event. One loop handles the event, and the others fail with BlockingIOError. If the event belongs to a loop that is
-    closed, the one that handles it fails with RuntimeError.
+    With several event loops, as with two clients, gRPC wakes them all for each event. One handles it and the others
+    raise BlockingIOError. If the event belongs to a closed loop, the handler raises RuntimeError.
     """
     error = record.exc_info[1] if record.exc_info else None
     return not (
@@ -54,20 +53,19 @@ logging.getLogger("asyncio").addFilter(_should_log)
 
 _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # Despite its name, ``min_reconnect_backoff_ms`` is the timeout of a connection attempt. Busy and distant nodes need
-    # some time.
+    # Despite its name, this is the connect timeout. It must allow for busy and distant nodes.
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.keepalive_time_ms", 10_000),  # how often to send a ping; nodes allow one every 5 s
-    ("grpc.keepalive_timeout_ms", 3_000),  # close the connection if a ping gets no answer for this long
+    ("grpc.keepalive_time_ms", 10_000),  # ping interval; nodes allow one every 5 s
+    ("grpc.keepalive_timeout_ms", 3_000),  # disconnect if a ping is not acknowledged in time
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),  # enough for 1000 tasks with their inline results
     ("grpc.enable_http_proxy", 0),  # nodes are never behind a web proxy
-    ("grpc.enable_retries", 0),  # the router repeats calls, because it knows which are safe to repeat
+    ("grpc.enable_retries", 0),  # only the router knows which RPCs are safe to retry
 )
 
-# With these options, the client soon detects a paused node, even while no request is sent. The connection for blobs
-# does not get them: if it is slow, the answer to a ping arrives only after the blob, and the node would seem to be
-# paused. `bdp_probe` turns off the pings with which gRPC measures the bandwidth: their answers can be late too.
+# These detect a paused node quickly, even on an idle connection. The bulk channel omits them: on a slow link, ping
+# acknowledgements queue behind blob data, and the node would appear paused. gRPC's bandwidth probes are disabled
+# because their acknowledgements can be late too.
 _LIVENESS_OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.http2.bdp_probe", 0),
@@ -75,11 +73,11 @@ _LIVENESS_OPTIONS = (
 
 
 class Stubs:
-    """The gRPC stubs for the services of one node. gRPC opens a connection when it is first used.
+    """The gRPC stubs for one node. Channels connect on first use.
 
     Attributes:
-        scheduler, admin: for short calls.
-        blobs, output, backups: for blobs, complete outputs and backups. These have a connection of their own, `bulk`.
+        scheduler, admin: for small RPCs.
+        blobs, output, backups: for large transfers, which use the separate `bulk` channel.
     """
 
     def __init__(self, address: str, tls: TlsConfig, store_id: int) -> None:
@@ -92,21 +90,18 @@ class Stubs:
         self.backups = AdminStub(self.bulk)
 
     async def close(self) -> None:
-        """Close both connections."""
+        """Close both channels."""
         await asyncio.gather(self._control.close(), self.bulk.close())
 
 
 def attempt_token() -> str:
-    """Return the token of the attempt that runs in this process now; empty outside of tasks.
-
-    A node sets RAFTCTL_TOKEN for each attempt.
-    """
+    """Return the token that the node set for the current attempt, or an empty string outside a task."""
     token = os.environ.get("RAFTCTL_TOKEN", "")
     return token if token.startswith("attempt-") else ""
 
 
 def _in_function_task() -> bool:
-    """Return whether a node runs a function in this process now. It may run further attempts here later."""
+    """Return whether this process is running a function for a node, which may reuse it for later attempts."""
     from raftd.tasks.context import current_context  # slow to import
 
     try:
@@ -117,13 +112,13 @@ def _in_function_task() -> bool:
 
 
 class ChannelPool:
-    """The connections of a client to the nodes. Create, use and close them on one event loop.
+    """A client's channels to the nodes. Create, use and close the pool on the same event loop.
 
     Attributes:
-        endpoints: what the client was told about the cluster.
-        nodes: what it has learned since.
-        refusal: why the certificate or the encryption of a node was refused. None if none was.
-        waiting: by address, what nodes wait for that do not serve yet, if that was their last error.
+        endpoints: the configured addresses and credentials.
+        nodes: the addresses and reachability discovered since.
+        tls_error: the last TLS or certificate failure, if any.
+        startup_errors: the last error of each node that is still waiting for members before it serves, by address.
     """
 
     def __init__(self, endpoints: Endpoints) -> None:
@@ -131,27 +126,23 @@ class ChannelPool:
         self.nodes = AddressBook(endpoints)
         self.tls_error: errors.NodeUnreachable | None = None
         self.startup_errors: dict[str, errors.WaitsForMembers] = {}
-        # A function can keep its client for later calls, but the token of its attempt ends with the attempt.
+        # A function may reuse its client across calls, but each token expires with its attempt.
         self._uses_attempt_token = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempt_token and _in_function_task()
         self._client_metadata = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
         self._tls = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
-        self._retired_stubs: list[Stubs] = []  # of earlier signing keys; calls may still use them
+        self._retired_stubs: list[Stubs] = []  # from before a key rotation; RPCs may still use them
         self._closed = False
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The gRPC metadata for every request: the version of this client, its user, and its token."""
+        """The gRPC metadata for every request: client version, user and token."""
         token = (self._uses_attempt_token and attempt_token()) or self.endpoints.token
         return (*self._client_metadata, ("authorization", f"Bearer {token}"))
 
     def stubs(self, address: str) -> Stubs:
-        """Return the gRPC stubs of one node.
-
-        Raises:
-            ClientClosed: the client was closed.
-        """
+        """Return a node's gRPC stubs. Raises ClientClosed after `close`."""
         if self._closed:
             raise errors.ClientClosed("the client is closed")
         if address not in self._stubs:
@@ -161,12 +152,12 @@ class ChannelPool:
         return self._stubs[address]
 
     def connect_output(self) -> None:
-        """Begin to open a connection for the output of tasks, so that it is ready sooner. Raises nothing."""
+        """Start connecting the bulk channel early, to reduce task output latency. Never raises."""
         if not self._closed:
             self.stubs(self.nodes.best).bulk.get_state(try_to_connect=True)
 
     async def close(self) -> None:
-        """Close all connections. Calls that have no answer yet fail with `ClientClosed`."""
+        """Close all channels. Pending RPCs fail with `ClientClosed`."""
         if not self._closed and self.nodes.last_leader != self.endpoints.last_leader:
             self.endpoints.note_leader(self.nodes.last_leader)
         self._closed = True
@@ -175,15 +166,15 @@ class ChannelPool:
 
     @contextlib.contextmanager
     def map_errors(self, address: str, token: str = "") -> Iterator[None]:
-        """Convert the errors of a call to one node within the block, and note what they show about the nodes.
+        """Map RPC errors within the block to SDK errors, and record them in the address book.
 
         Args:
-            token: the token of ``endpoints`` when the call began, if that was long before this block.
+            token: ``endpoints.token`` at the start of the RPC, for a stream that was opened earlier.
 
         Raises:
-            NodeUnreachable: the node cannot be reached, or an ``asyncio.timeout`` within the block has expired.
-            ClientClosed: the client was closed during the call.
-            RaftdError: what the node answered.
+            NodeUnreachable: the node is unreachable, or an ``asyncio.timeout`` within the block expired.
+            ClientClosed: the client was closed during the RPC.
+            RaftdError: the node returned an error.
         """
         token = token or self.endpoints.token
         try:
@@ -193,21 +184,21 @@ class ChannelPool:
             if isinstance(failure, errors.NodeUnreachable | errors.Unauthenticated):
                 self._reload_credentials()
             if isinstance(failure, errors.Unauthenticated) and token != self.endpoints.token:
-                # All callers repeat a request after this error.
+                # Every caller retries after this error.
                 failure = errors.PeerUnreachable("the token of the cluster was replaced")
             raise failure from error
         except TimeoutError:
             self.nodes.record_unreachable(address)
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} does not answer in time") from None
         except asyncio.CancelledError:
-            # gRPC also raises this when its channel is closed. The caller must not seem to have been cancelled.
+            # gRPC also raises this when its channel closes, which must not look like a cancellation of the caller.
             task = asyncio.current_task()
             if self._closed and task is not None and not task.cancelling():
                 raise errors.ClientClosed("the client was closed before the cluster had answered") from None
             raise
 
     def _reload_credentials(self) -> None:
-        """Use the token and the certificates that the join file contains now, unless it belongs to another cluster."""
+        """Reload the token and certificates from the join file, unless it now belongs to another cluster."""
         with contextlib.suppress(errors.RaftdError, OSError):
             current = self.endpoints
             latest = current if current.find_again is None else current.find_again()
@@ -232,15 +223,13 @@ class ChannelPool:
             if diagnosis := diagnose_tls_error(error.details() or "", self._tls):
                 self.tls_error = failure = errors.NodeUnreachable(f"{name} {diagnosis[0]}", diagnosis[1])
         if self._outlives_attempts and isinstance(failure, errors.Unauthenticated):
-            failure = errors.Unavailable(
-                failure.message
-            )  # the next attempt in this process brings a new token
+            failure = errors.Unavailable(failure.message)  # the next attempt in this process has a new token
         self._record_leader(error.trailing_metadata())
         return failure
 
     def _record_leader(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> None:
-        """Remember the leader if the trailing metadata of an answer name it."""
-        # In gRPC 1.76, `dict` fails for a `Metadata` itself.
+        """Record the leader hint from a response's trailing metadata, if present."""
+        # In gRPC 1.76, `dict` does not accept a `Metadata` object directly.
         name, _, address = str(dict(iter(metadata or ())).get("raftd-leader", "")).partition("=")
         if address:
             self.nodes.set_leader(name, address)
@@ -248,13 +237,13 @@ class ChannelPool:
     async def call_node(
         self, address: str, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, worker: str = ""
     ) -> Res:
-        """Send a request to one node, once.
+        """Send a unary RPC to one node, without retries.
 
         Args:
-            worker: if this is not empty, the node passes the request on to the worker with this name.
+            worker: if set, the node forwards the request to the worker with this name.
 
         Raises:
-            RaftdError: what the node answered, or why it could not be reached.
+            RaftdError: the node returned an error or is unreachable.
         """
         metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
         call = rpc(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
@@ -267,14 +256,14 @@ class ChannelPool:
     async def download(
         self, address: str, rpc: StreamRpc[Req, Res], request: Req, idle_s: float, initial_s: float = 0.0
     ) -> AsyncGenerator[Res, None]:
-        """Yield the responses of one node, which sends them without long pauses.
+        """Yield the responses of a streaming RPC to one node, failing if the stream stalls.
 
         Args:
-            idle_s: how long the node may take for each response.
-            initial_s: how long it may take for the first one, if that differs.
+            idle_s: the timeout for each response.
+            initial_s: the timeout for the first response, if different.
 
         Raises:
-            RaftdError: what the node answered, or why the stream broke.
+            RaftdError: the node returned an error, or the stream broke or timed out.
         """
         call = rpc(self.stubs(address))(request, metadata=self.metadata)
         timeout_s = initial_s or idle_s
@@ -298,12 +287,12 @@ class ChannelPool:
         idle_s: float,
         until: asyncio.Future[None] | None = None,
     ) -> AsyncGenerator[Res | None, None]:
-        """Yield the responses of one node, and None whenever none has arrived for `idle_s` seconds.
+        """Yield the responses of a streaming RPC to one node, and None after every `idle_s` seconds without one.
 
-        End when the node has sent everything, or when `until` is done.
+        Stop at the end of the stream, or when `until` completes.
 
         Raises:
-            RaftdError: what the node answered, or why the stream broke.
+            RaftdError: the node returned an error, or the stream broke.
         """
         call = rpc(self.stubs(address))(request, metadata=self.metadata)
         token = self.endpoints.token
@@ -327,22 +316,22 @@ class ChannelPool:
         finally:
             call.cancel()
             if read_task is not None:
-                # Ignore how the read ends. `suppress` would also drop a cancellation of the caller.
+                # Discard the read's outcome. `suppress` would also swallow a cancellation of the caller.
                 await asyncio.gather(read_task, return_exceptions=True)
 
     async def ensure_reachable(self, address: str, timeout_s: float, ttl_s: float) -> None:
-        """`probe` a node, unless it has answered its last request less than `ttl_s` seconds ago."""
+        """Probe a node, unless it responded to its last request within the past `ttl_s` seconds."""
         if not self.nodes.responded_recently(address, ttl_s):
             await self.probe(address, timeout_s)
 
     async def probe(self, address: str, timeout_s: float) -> NodeInfoResponse:
-        """Check that a node answers, and remember the leader that it names. Raises like `call_node`.
+        """Check that a node is responsive, and record the leader that it reports. Raises like `call_node`.
 
-        A paused node accepts connections but never answers, so a request to it would wait until its own timeout.
+        A paused node accepts connections but never responds, so a real request would block for its full timeout.
         """
         info = await self.call_node(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
         if info.leader_address:
             self.nodes.set_leader(info.leader, info.leader_address)
         elif address == self.nodes.last_leader:
-            self.nodes.last_leader = ""  # it may be cut off, so the next command must not begin with it
+            self.nodes.last_leader = ""  # possibly partitioned, so the next command must not try it first
         return info

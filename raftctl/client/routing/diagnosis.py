@@ -1,4 +1,4 @@
-"""Finds out why a request has got no answer, by asking all nodes."""
+"""Diagnoses a failed request by probing all nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ E = TypeVar("E", bound=errors.RaftdError)
 
 
 def unreachable_error(router: Router) -> errors.NodeUnreachable:
-    """Return the error to raise if no node answers."""
+    """Return the error for a cluster with no reachable node."""
     if router.tls_error is not None:
         return router.tls_error
     if router.startup_errors:
@@ -51,14 +51,14 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
 
 
 def _failed_entry_error(error_type: type[E], message: str, router: Router) -> E:
-    """Return the error for a cluster that has stopped because its members were unable to apply an entry."""
+    """Return the error for a cluster that stopped because its members could not apply a log entry."""
     error = error_type(message, failed_entry_hint(router.endpoints.cluster))
     error.remedy = Remedy.RECOVER
     return error
 
 
 async def explain(router: Router, failure: errors.Unavailable) -> errors.RaftdError:
-    """Ask all nodes why a call may have failed. Return a more precise error, such as that too few voters are up."""
+    """Probe all nodes, and return a more specific error than `failure` if possible, such as a lost quorum."""
     cause = await _diagnose(router, failure)
     if not isinstance(failure, errors.OutcomeUnknown):
         return cause
@@ -114,7 +114,7 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
 def _partial_probe_error(
     failure: errors.Unavailable, infos: Sequence[NodeInfo], unprobed: Sequence[str]
 ) -> errors.RaftdError:
-    """Return the error to raise if ``--address`` names only some voters, and another one may be the leader."""
+    """Return the error for an ``--address`` that lists only some voters, and may omit the leader."""
     names = ", ".join(info.name for info in infos)
     detail = "no other node was asked"
     if any(info.leader for info in infos):

@@ -1,15 +1,15 @@
-"""`Failover`: the one loop that asks one node after the other. Every caller has this shape::
+"""The retry loop that tries nodes one after another. Every caller follows this pattern::
 
-    tries = Tries(router, timeout_s)
+    failover = Failover(router, timeout_s)
     while True:
         try:
-            address = await tries.next()
+            address = await failover.next()
             return await router.call_node(address, ...)
         except errors.Unavailable as error:
-            await tries.on_failure(error)
+            await failover.on_failure(error)
 
-The caller decides which errors are worth another try. `Failover` decides which node is next, when to pause, when to give
-up, and which error to raise then.
+The caller decides which errors are retryable. `Failover` selects the next node, backs off, and decides when to give up
+and which error to raise.
 """
 
 import asyncio
@@ -27,24 +27,24 @@ from raftd.base.backoff import ExponentialBackoff
 
 
 class Failover:
-    """Chooses the nodes for one request or stream.
+    """Node selection and backoff for one request or stream.
 
-    A round ends when each node has failed once. After a pause, the next round begins with time limits that are twice
-    as long, so that a slow cluster can answer too.
+    A round is over when every node has failed once. After a backoff delay, the next round starts with doubled timeouts,
+    so that a slow cluster eventually succeeds.
 
     Args:
         timeout_s: give up after this many seconds without progress.
         rounds: give up after this many rounds without progress.
-        prefer: ``any`` begins with the last known leader, but takes the first node that answers. ``leader`` and
+        prefer: ``any`` starts with the last known leader but accepts the first responsive node. ``leader`` and
             ``follower`` move on if that node turns out to have the other role.
-        avoid: nodes to ask last although they may answer, by address. The one with the highest number is the last.
-        pause: the pauses between rounds, in seconds, if they differ from those in `limits`.
+        avoid: penalties by address. Nodes with a higher penalty are tried later, even if reachable.
+        backoff: the delays between rounds, in seconds. Defaults to those in `timeouts`.
 
     Attributes:
-        address: the node of the current try.
-        error: the most useful error since the last progress; None if there was none.
-        probe_s: how long a node may take in this round to show that it runs.
-        timeout_s: how long it may take in this round to answer a short request.
+        address: the node being tried.
+        error: the most informative error since the last progress, if any.
+        probe_s: this round's timeout for a liveness probe.
+        rpc_s: this round's timeout for a unary RPC.
     """
 
     def __init__(
@@ -68,18 +68,18 @@ class Failover:
         self.restart()
 
     def restart(self) -> None:
-        """Forget all failures, and count the timeout from now on. Call this when a stream has done something useful."""
+        """Reset the failures, backoff and deadline. Call this when a stream makes progress."""
         self.error: errors.RaftdError | None = None
         self.probe_s, self.rpc_s = timeouts.INITIAL_PROBE_S, timeouts.INITIAL_RPC_S
         self._deadline_s = time.monotonic() + self._timeout_s
         self._rounds_left = self._max_rounds
-        self._failed_nodes: set[str] = set()  # the nodes that have failed in this round
+        self._failed_nodes: set[str] = set()  # in this round
         self._backoff.reset()
 
     def progress(self, position: int) -> None:
-        """`restart` if a stream has come further than in all earlier tries. `position` counts bytes or log entries.
+        """Call `restart` if `position`, in bytes or log entries, is a new high-water mark.
 
-        What is sent again after a failure does not count. Otherwise the tries could go on forever, without a pause.
+        Data replayed after a failure is not progress. Otherwise, retries could continue forever without backoff.
         """
         if position > self._max_position:
             self._max_position = position
@@ -87,21 +87,21 @@ class Failover:
 
     @property
     def remaining_s(self) -> float:
-        """The time until the timeout, in seconds."""
+        """The seconds until the deadline."""
         return self._deadline_s - time.monotonic()
 
     async def next(self) -> str:
-        """Return the address of the next node that seems to run.
+        """Return the address of the next node that appears to be up.
 
         Raises:
-            Unavailable: the round or the time has ended without such a node. Pass this error to `failed`, too.
+            Unavailable: none was found in this round or before the deadline. Pass this error to `on_failure` too.
         """
         if self.remaining_s <= 0:
             raise errors.NodeUnreachable("no node answered in time")
         while True:
             address = self.address = self._select_node()
             try:
-                if len(self._channels.nodes.addresses) > 1:  # otherwise there is no choice
+                if len(self._channels.nodes.addresses) > 1:  # a single node needs no probe
                     await self._channels.ensure_reachable(
                         address, min(self.remaining_s, self.probe_s), math.inf
                     )
@@ -114,10 +114,10 @@ class Failover:
                     return address
 
     async def on_failure(self, error: errors.RaftdError) -> None:
-        """Note that the current try has failed. If it was the last of its round, pause.
+        """Record the current node's failure, and back off if the round is over.
 
         Raises:
-            RaftdError: the most useful error, if the time or the rounds are used up.
+            RaftdError: the most informative error, once the deadline or round limit is reached.
         """
         best_error = self._record_failure(error)
         if self._is_round_over:
@@ -140,9 +140,11 @@ class Failover:
         return self._failed_nodes.issuperset(self._channels.nodes.addresses)
 
     def _record_failure(self, error: errors.RaftdError) -> errors.RaftdError:
-        """Note the failure of the current try. Return the most useful error."""
+        """Mark the current node as failed, and return the most informative error so far."""
         self._failed_nodes.add(self.address)
-        if isinstance(error, errors.ChangePending):  # the leader says so, and all nodes would ask the leader
+        if isinstance(
+            error, errors.ChangePending
+        ):  # comes from the leader, to which every node would forward
             self._failed_nodes.update(self._channels.nodes.addresses)
             self.error = None
         self.error = select_error(self.error, error)

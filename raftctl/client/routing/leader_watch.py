@@ -1,8 +1,8 @@
-"""Noticing that another node has become the leader.
+"""Detects a leader change while a request is pending.
 
-A leader that hangs or is cut off cannot say so, and its connections stay open. So a client that waits for a node asks
-another node, which answers with the leader and the members, at once and after every change. Until something changes,
-this costs the cluster nothing.
+A hung or partitioned leader keeps its connections open and cannot report its own failure. A waiting client therefore
+subscribes to another node, which sends the leader and membership immediately and after every change. An idle
+subscription costs the cluster nothing.
 """
 
 import asyncio
@@ -20,17 +20,14 @@ from raftd.pb.admin_pb2 import WatchMembersRequest, WatchMembersResponse
 T = TypeVar("T")
 
 _BACKOFF_RANGE_S = (0.1, 10.0)
-"""The first and the longest pause. Thousands of clients may wait for a cluster without a leader."""
+"""The initial and maximum delay. Thousands of clients may be waiting for a leaderless cluster."""
 
 
 async def abort_on_new_leader(channels: ChannelPool, address: str, rpc: Coroutine[Any, Any, T]) -> T:
-    """Wait for the answer of the node at `address`, but not if another node leads by then.
-
-    Args:
-        work: sends the request and returns the answer. It is cancelled if another node leads.
+    """Await an RPC to the node at `address`, cancelling it if another node is found to be the leader.
 
     Raises:
-        NodeUnreachable: another node leads. The address book has the new leader.
+        NodeUnreachable: another node is the leader. It has been recorded in the address book.
     """
     response = asyncio.create_task(rpc)
     leader_change = asyncio.create_task(wait_for_new_leader(channels, address))
@@ -49,11 +46,10 @@ async def wait_for_new_leader(
     address: str,
     report: Callable[[errors.Unavailable | None], None] = lambda _: None,
 ) -> None:
-    """Return when another node than the one at `address` leads, and can be reached.
+    """Wait until a node other than the one at `address` is the leader and is reachable.
 
     Args:
-        report: called every `limits.ELECTION_S` seconds with None while a node knows the leader, and otherwise with
-            the reason why no leader is known.
+        report: called every `timeouts.ELECTION_S` seconds, with None if a leader is known and otherwise with the error.
     """
     await asyncio.sleep(timeouts.LEADER_WATCH_DELAY_S)
     nodes = channels.nodes
@@ -69,15 +65,15 @@ async def wait_for_new_leader(
                     if response is None:
                         failover.restart()
                         if observer == address and len(nodes.addresses) > 1:
-                            break  # this node could not report its own failure, so try the others again
+                            break  # a node cannot report its own failure, so retry the others
                     elif response.leader_address != address and response.leader != nodes.name_of(address):
-                        # While the new leader cannot be reached from here, the old node may forward requests to it.
+                        # Probe before switching: the old node may be forwarding to a leader that we cannot reach.
                         leader_address = nodes.address_of(response.leader) or response.leader_address
                         await channels.probe(leader_address, timeouts.ELECTION_S)
                         nodes.set_leader(response.leader, leader_address)
                         return
         except errors.RaftdError as error:
-            # Other errors show that the node answers. It may have an old version, which lacks this request.
+            # Any other error shows that the node is up. It may run an older version without this RPC.
             report(error if isinstance(error, errors.Unavailable) else None)
             await failover.on_failure(error)
 
@@ -85,11 +81,11 @@ async def wait_for_new_leader(
 async def _watch_members(
     channels: ChannelPool, address: str
 ) -> AsyncGenerator[WatchMembersResponse | None, None]:
-    """Yield the leader that one node knows, now and after every change. Yield None while nothing changes.
+    """Yield one node's view of the leader, initially and after every change. Yield None periodically while idle.
 
     Raises:
-        NoLeader: the node has known no leader for `limits.ELECTION_S` seconds.
-        RaftdError: the node cannot be reached, or refuses the request.
+        NoLeader: the node has had no leader for `timeouts.ELECTION_S` seconds.
+        RaftdError: the node is unreachable or rejected the request.
     """
     name, leader = channels.nodes.name_of(address), ""
     stream = channels.stream(

@@ -1,4 +1,4 @@
-"""`Poller`: the one loop that asks a cluster again and again, until it is in some state."""
+"""Polls the cluster until a condition holds."""
 
 import asyncio
 import time
@@ -11,12 +11,12 @@ MIN_TIMEOUT_S = 1.0
 
 
 class Poller:
-    """The time limit of one command or method, which may wait for several things in turn.
+    """Polls for a sequence of conditions under one shared deadline.
 
     Args:
-        timeout_s: how long all waits may take together, from now on, in seconds.
-        progress: is called with what is still missing, before each pause.
-        is_default: the user has not chosen this limit, so `restart` may move it.
+        timeout_s: the total time for all waits, starting now.
+        progress: called with the unmet condition after each unsuccessful poll.
+        is_default: whether the timeout is a default rather than user-specified, so that `restart` may extend it.
     """
 
     def __init__(
@@ -27,24 +27,24 @@ class Poller:
         self.progress = progress
 
     def restart(self) -> None:
-        """Count a default limit from now on. Call this during work that may take any time, such as copying blobs."""
+        """Restart a default timeout. Call this during work of unbounded duration, such as blob replication."""
         if self._default_s is not None:
             self._deadline_s = time.monotonic() + self._default_s
 
     @property
     def remaining_s(self) -> float:
-        """The timeout for the next request, in seconds. It is never so short that a healthy node cannot answer."""
+        """The timeout for the next request: the time until the deadline, but always enough for a healthy node."""
         return max(MIN_TIMEOUT_S, self._deadline_s - time.monotonic())
 
     async def until(
         self, check: Callable[[], Awaitable[str]], *, interval_s: float = POLL_INTERVAL_S
     ) -> None:
-        """Call `check` until it returns an empty text. Otherwise it says what is missing: ``n4 is catching up``.
+        """Poll until `check` returns an empty string instead of an unmet condition such as ``n4 is catching up``.
 
-        If it raises `Unavailable`, the message of this error is what is missing.
+        If `check` raises `Unavailable`, the error message counts as the unmet condition.
 
         Raises:
-            WaitTimedOut: something was still missing at the time limit.
+            WaitTimedOut: the condition was still unmet at the deadline.
         """
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Asks all nodes at the same time what they know."""
+"""Concurrent status queries to all nodes."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from raftd.pb import scheduler_pb2 as pb
 
 
 class ClusterProbe:
-    """Asks all nodes at the same time, and collects the answers.
+    """Queries nodes concurrently and accumulates their responses.
 
     Attributes:
-        absent: nodes on this machine that cannot answer: ``down`` or ``paused``, by name.
-        asked: the addresses that were asked.
-        infos: the answers, by name.
-        silent: the addresses that did not answer.
-        clocks_ahead_ms: how far the clock of each node is ahead of this machine's, by name; negative if it is behind.
-        cuts: pairs of nodes; messages from the first to the second are dropped by fault injection.
-        status: the status of the cluster, as the leader answered.
-        problem: why the leader did not send its status.
+        absent: the process state of unavailable local nodes, by name: ``down`` or ``paused``.
+        queried: the addresses queried so far.
+        infos: the responses, by node name.
+        unreachable: the addresses that did not respond.
+        clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
+        cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
+        status: the leader's cluster status.
+        problem: the error from the status request, if it failed.
     """
 
     def __init__(self, router: Router, timeout_s: float) -> None:
@@ -48,9 +48,9 @@ class ClusterProbe:
         request: pb.StatusRequest | None = None,
         timeout_s: float = 0.0,
     ) -> None:
-        """Ask nodes for their `NodeInfo` and, with a `request`, the leader for the status of the cluster."""
+        """Fetch each node's `NodeInfo` and, if `request` is given, the leader's status."""
         known_addresses = frozenset(self._nodes.addresses)
-        self.absent = self._router.endpoints.absent()  # read this again: a paused node may have been resumed
+        self.absent = self._router.endpoints.absent()  # reread: a paused node may have been resumed
 
         async def query_node(address: str) -> None:
             self.queried.add(address)
@@ -60,8 +60,7 @@ class ClusterProbe:
                 return
             self.unreachable.discard(address)
             self.infos[info.name] = info
-            # Only the leader knows the status. With --address, the client may not know the leader's address. In that
-            # case, send the request to a follower, which asks the leader.
+            # Only the leader serves the status. If --address omits the leader, a follower forwards the request.
             serves_status = info.role == "leader" or (info.leader_address or address) not in known_addresses
             if request is not None and serves_status:
                 try:
@@ -75,12 +74,12 @@ class ClusterProbe:
         await asyncio.gather(*map(query_node, addresses))
 
     async def query_workers(self, names: Sequence[str]) -> None:
-        """`query` workers. Their names take the place of their addresses: a worker can claim that of another node."""
+        """Query workers, keyed by name because a worker could claim another node's address."""
         self._worker_names |= {name: name for name in names}
         await self.query(names)
 
     async def query_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
-        """`query` the known nodes that were not asked yet. With ``--address``, the client knows only some at first."""
+        """Query the known nodes that were not queried yet. With ``--address``, only some are known initially."""
         await self.query(
             [addr for addr in self._nodes.addresses if addr not in self.queried], request, timeout_s
         )
@@ -88,7 +87,7 @@ class ClusterProbe:
     async def query_reported_leader(
         self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0
     ) -> None:
-        """`query` the leader that the nodes have named, if it was not asked yet."""
+        """Query the leader that the nodes reported, unless it was already queried."""
         for info in self.infos.values():
             self._nodes.learn(info.leader or "", info.leader_address or "")
         await self.query_new(request, timeout_s)
@@ -96,9 +95,9 @@ class ClusterProbe:
     async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
         name = worker or self._nodes.name_of(address)
-        if self.absent.get(name) == "paused":  # a paused node accepts connections but never answers
+        if self.absent.get(name) == "paused":  # it would accept the connection but never respond
             return None
-        # Clients send their tokens only to members, and members ask the workers.
+        # Clients send their token only to members, which forward the request to the worker.
         target = self._nodes.best if worker else address
         try:
             request, sent_ms = admin.NodeInfoRequest(), now_ms()
@@ -115,7 +114,7 @@ class ClusterProbe:
         return info
 
     async def fetch_stale_statuses(self, recent_count: int) -> list[Status]:
-        """Return the status of the cluster as each node knows it, without asking the leader."""
+        """Return each reachable node's local status, bypassing the leader."""
         request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
 
         async def query_node(address: str) -> Status | None:
@@ -134,7 +133,7 @@ class ClusterProbe:
         return [status for status in statuses if status is not None]
 
     def unreachable_names(self) -> tuple[str, ...]:
-        """Return the names of the nodes that did not answer at any of their addresses."""
+        """Return the names of the nodes that did not respond at any of their addresses."""
         names = {
             address: self._nodes.name_of(address) for address in self._nodes.addresses
         } | self._worker_names
@@ -143,7 +142,7 @@ class ClusterProbe:
 
 
 async def probe_all(router: Router, timeout_s: float) -> ClusterProbe:
-    """Ask all known nodes for their `NodeInfo`. If one of them leads, remember it."""
+    """Fetch every known node's `NodeInfo`, and record the leader if there is one."""
     prober = ClusterProbe(router, timeout_s)
     await prober.query_new()
     if leader := find_leader(prober.infos.values()):
@@ -152,7 +151,7 @@ async def probe_all(router: Router, timeout_s: float) -> ClusterProbe:
 
 
 async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ...]:
-    """Add the members that the first answering node knows to the address book. Return them; none if no node answers."""
+    """Fetch the members from any node, record their addresses, and return them; empty if no node responds."""
     try:
         response = await router.call(lambda s: s.admin.Members, admin.MembersRequest(), timeout_s)
     except errors.Unavailable:
@@ -163,19 +162,15 @@ async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ..
 
 
 def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
-    """Return the leader; None if no node leads.
-
-    If several nodes say that they lead, choose the one with the highest term. The others were replaced, and have not
-    noticed this yet.
-    """
+    """Return the leader, or None. If several nodes claim leadership, those with older terms are stale."""
     return max((info for info in infos if info.role == "leader"), key=lambda info: info.term, default=None)
 
 
 def clock_correction_ms(sent_ms: float, remote_ms: float, received_ms: float) -> float:
-    """Return how far to move the times of another clock, so that it shows a time between question and answer."""
+    """Return the smallest shift that places a remote clock reading between the request and its response."""
     return min(max(remote_ms, sent_ms), received_ms) - remote_ms
 
 
 def now_ms() -> float:
-    """Return the time on the clock of this machine, in Unix milliseconds with fractions."""
+    """Return the local wall-clock time in fractional Unix milliseconds."""
     return time.time_ns() / 1_000_000

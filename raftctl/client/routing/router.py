@@ -1,6 +1,6 @@
-"""`Router`: sends a request to the cluster, that is, to one node after the other until one answers.
+"""Routes a request to the cluster, failing over until a node responds.
 
-Use `Router.call` only for requests that are safe to send twice, and `Router.call_once` for all others.
+Use `Router.call` only for idempotent requests, and `Router.call_once` for all others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftctl.client.routing.leader_watch import abort_on_new_leader
 from raftctl.client.routing.rpc_errors import was_never_sent
 from raftd.pb.admin_pb2 import MembersRequest
 
-# After one of these errors it is certain that the request had no effect.
+# These errors guarantee that the request had no effect.
 _SAFE_TO_RETRY = (
     errors.NoLeader,
     errors.NotLeader,
@@ -31,7 +31,7 @@ _SAFE_TO_RETRY = (
 
 
 class Router(ChannelPool):
-    """The connections of a client, with methods that choose the node themselves."""
+    """A channel pool that also selects the node for each request."""
 
     async def call(
         self,
@@ -40,15 +40,14 @@ class Router(ChannelPool):
         timeout_s: float,
         before_send: Callable[[Req], None] = lambda request: None,
     ) -> Res:
-        """Send a request that is safe to send twice.
+        """Send an idempotent request, retrying across nodes.
 
         Args:
-            timeout_s: when to give up, in seconds.
-            before_send: updates the request before each try.
+            timeout_s: the total timeout, including retries.
+            before_send: a hook that updates the request before each transmission.
 
         Raises:
-            RaftdError: a node has refused the request, and others would refuse it too. Or no node has answered within
-                `timeout_s` seconds; then this is the most useful of the nodes' errors.
+            RaftdError: a non-retryable rejection or, on timeout, the most informative of the nodes' errors.
         """
         failover = Failover(self, timeout_s)
         while True:
@@ -64,37 +63,35 @@ class Router(ChannelPool):
                 await failover.on_failure(error)
 
     async def call_once(self, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str) -> Res:
-        """Send a request that is not safe to send twice.
+        """Send a non-idempotent request with at-most-once semantics.
 
-        Repeat the request only if it is certain that the last try had no effect. Otherwise the repetition could undo
-        what somebody else has changed in the meantime.
+        It is retried only if it certainly had no effect, because a duplicate could undo someone else's later change.
 
         Args:
-            hint: the command that shows whether the request took effect, for `OutcomeUnknown`.
+            hint: a command that shows whether the request took effect, for `OutcomeUnknown`.
 
         Raises:
-            OutcomeUnknown: the node was lost after it got the request, or reported that the outcome is unknown.
-            RaftdError: a node has refused the request. Or no node has accepted it within `timeout_s` seconds.
+            OutcomeUnknown: the node was lost after the request was sent, or itself reported an unknown outcome.
+            RaftdError: the request was rejected, or no node accepted it within `timeout_s` seconds.
         """
         failover = Failover(self, timeout_s)
         while True:
             try:
                 address = await failover.next()
-                # A node that hangs must not get the request: it could execute it much later, when the caller has given
-                # up.
+                # Never send to a hung node: it could execute the request long after the caller has given up.
                 await self.ensure_reachable(
                     address, min(failover.remaining_s, failover.probe_s), timeouts.PROBE_TTL_S
                 )
             except errors.Unavailable as error:
                 await failover.on_failure(error)
                 continue
-            # A repetition may begin just before the timeout. If it got no answer, its outcome would be unknown.
+            # A retry just before the deadline needs time to complete, or its outcome would be unknown.
             min_s = 0.0 if failover.error is None else timeouts.MIN_RETRY_S
             try:
                 return await self.call_node(address, rpc, request, max(failover.remaining_s, min_s))
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
                 is_lost = isinstance(error, errors.NodeUnreachable)
-                if is_lost and was_never_sent(error):  # for example, the node was restarted with a new key
+                if is_lost and was_never_sent(error):  # for example, the node restarted with a new key
                     await failover.on_failure(error)
                     continue
                 prefix = f"{self.nodes.name_of(address)} was lost: " if is_lost else ""
@@ -105,14 +102,13 @@ class Router(ChannelPool):
                 await failover.on_failure(error)
 
     async def refresh_members(self, address: str, timeout_s: float) -> None:
-        """Ask a node for the members of the cluster, and update the address book.
+        """Update the address book from a node's membership list.
 
-        Without this, a client that runs for months could lose the cluster: all nodes that it knew at the start could
-        have been replaced.
+        Otherwise, a long-running client would lose the cluster once all the nodes it initially knew were replaced.
         """
         self.nodes.members_read_at_s = time.monotonic()
         timeout_s = min(timeout_s, timeouts.REFRESH_S)
         call = self.stubs(address).admin.Members(MembersRequest(), timeout=timeout_s, metadata=self.metadata)
-        # Ignore an error: the caller has its answer already, and the list is updated again later.
+        # Best effort: the caller already has its response, and the refresh is repeated later.
         with contextlib.suppress(aio.AioRpcError):
             self.nodes.update_members((await call).members)

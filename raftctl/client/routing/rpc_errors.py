@@ -1,4 +1,4 @@
-"""Converts the errors of gRPC to those of the SDK, and chooses which of several errors to report."""
+"""Maps gRPC errors to SDK errors, and ranks errors for reporting."""
 
 import grpc
 from grpc import aio
@@ -7,7 +7,7 @@ from raftctl.client import errors
 from raftd.errors import HANDLER_FAILED
 
 _ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
-    grpc.StatusCode.OK: errors.NodeUnreachable,  # the node has ended a stream that the client still needs
+    grpc.StatusCode.OK: errors.NodeUnreachable,  # the node closed a stream prematurely
     grpc.StatusCode.UNAVAILABLE: errors.NodeUnreachable,
     grpc.StatusCode.DEADLINE_EXCEEDED: errors.NodeUnreachable,
     grpc.StatusCode.CANCELLED: errors.NodeUnreachable,
@@ -17,8 +17,8 @@ _ERROR_BY_STATUS: dict[grpc.StatusCode, type[errors.RaftdError]] = {
     grpc.StatusCode.NOT_FOUND: errors.NotFound,
 }
 
-# The errors to report if no node could answer, the most useful one first. `RaftdError` stands for all others. A node
-# that lacks a blob comes last: a node that cannot be reached may have it.
+# Most informative first; `RaftdError` covers all unlisted types. A missing blob ranks last, because an unreachable node
+# may still have it.
 _RANKING = (
     errors.NoQuorum,
     errors.OutcomeUnknown,
@@ -31,10 +31,7 @@ _RANKING = (
 
 
 def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
-    """Return the typed error for a failed call.
-
-    Its type depends on the error code that the node has sent. If there is none, it depends on the status of gRPC.
-    """
+    """Return the SDK error for a failed RPC, based on the node's error code or else the gRPC status."""
     metadata = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
     details = error.details() or error.code().name.lower()
     if "raftd-error" in metadata:
@@ -44,10 +41,10 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
         timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return error_type(f"{address} {'does not answer in time' if timed_out else 'cannot be reached'}")
     if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
-        # gRPC itself reports these if the connection breaks at certain moments, for example during a write.
+        # gRPC itself reports these if the connection breaks at certain points, such as during a write.
         return errors.NodeUnreachable(f"the connection to {address} was lost: {details}")
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        # gRPC has refused the message. If the node had refused it, the answer would contain `raftd-error` (above).
+        # Rejected by gRPC itself: a rejection by the node would carry `raftd-error`.
         return errors.PayloadTooLarge(f"{address} does not accept a message of this size: {details}")
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return errors.Refused(
@@ -57,7 +54,7 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
 
 
 def was_never_sent(error: errors.RaftdError) -> bool:
-    """Return whether a call has failed because gRPC could not open a connection for it."""
+    """Return whether an RPC failed because gRPC could not connect."""
     cause = error.__cause__
     return isinstance(cause, aio.AioRpcError) and (cause.details() or "").startswith(
         "failed to connect to all"
@@ -65,7 +62,7 @@ def was_never_sent(error: errors.RaftdError) -> bool:
 
 
 def select_error(previous: errors.RaftdError | None, latest: errors.RaftdError) -> errors.RaftdError:
-    """Return the error that is more useful to report: one about the cluster rather than about one node."""
+    """Return the more informative error, preferring cluster-wide problems to single-node ones."""
 
     def rank(error: errors.RaftdError) -> int:
         return next(

@@ -1,4 +1,4 @@
-"""`Sender`: sends the requests of a client with its timeout, and finds out why one has failed."""
+"""Wraps the router with the client's default timeout and failure diagnosis."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from raftctl.client.routing.router import Router
 
 
 class Sender:
-    """What all parts of one client share to send requests.
+    """Sends requests on behalf of all components of a client.
 
     Attributes:
-        router: the connections to the nodes.
-        timeout_s: how long to repeat a request if its caller chooses no timeout, in seconds.
+        timeout_s: the default request timeout, including retries.
     """
 
     def __init__(self, router: Router, timeout_s: float) -> None:
@@ -23,11 +22,11 @@ class Sender:
         self.timeout_s = timeout_s
 
     def resolve_timeout(self, timeout_s: float | None) -> float:
-        """Return `timeout_s`, or the client's timeout if it is None."""
+        """Return `timeout_s`, or the default if it is None."""
         return self.timeout_s if timeout_s is None else timeout_s
 
     async def explain(self, failure: errors.Unavailable) -> errors.RaftdError:
-        """Ask all nodes for the cause of a failure, and return a more precise error."""
+        """Probe all nodes for the cause of a failure, and return a more specific error."""
         return await diagnosis.explain(self.router, failure)
 
     async def call(
@@ -37,7 +36,7 @@ class Sender:
         timeout_s: float | None = None,
         before_send: Callable[[Req], None] = lambda request: None,
     ) -> Res:
-        """Send a request that is safe to repeat. The arguments are those of `Router.call`."""
+        """Send an idempotent request. See `Router.call`."""
         try:
             return await self.router.call(rpc, request, self.resolve_timeout(timeout_s), before_send)
         except errors.Unavailable as failure:
@@ -50,10 +49,10 @@ class Sender:
         timeout_s: float | None = None,
         hint: str = "raftctl raft members",
     ) -> Res:
-        """Send a request that must not be executed twice. The arguments are those of `Router.call_once`."""
+        """Send a non-idempotent request. See `Router.call_once`."""
         try:
             return await self.router.call_once(rpc, request, self.resolve_timeout(timeout_s), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):
-            raise  # these errors already say what has happened
+            raise  # already specific enough
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure

@@ -1,41 +1,41 @@
-"""How long a client waits for a node, in seconds.
+"""Client timeouts and delays, in seconds.
 
-Tests change these values, so use them as ``limits.STREAM_IDLE_S``, and do not import the names.
+Tests patch these values, so access them through the module (``timeouts.STREAM_IDLE_S``) instead of importing them.
 """
 
 INITIAL_PROBE_S = 0.25
-"""How long a node may take to show that it runs. `Tries` doubles this after each round, up to `MAX_RPC_S`."""
+"""The liveness probe timeout. `Failover` doubles it after each round, up to `MAX_RPC_S`."""
 
 INITIAL_RPC_S = 2.0
-"""How long a node may take to answer a request. `Tries` doubles this, too."""
+"""The unary RPC timeout, doubled in the same way."""
 
 MAX_RPC_S = 30.0
 
 INITIAL_BACKOFF_S = 0.05
-"""The pause after all nodes have failed. `Tries` doubles it up to `MAX_BACKOFF_S`."""
+"""The delay after all nodes have failed. `Failover` doubles it up to `MAX_BACKOFF_S`."""
 
 MAX_BACKOFF_S = 0.5
 
 MIN_RETRY_S = 1.0
-"""If a request that must not be executed twice is repeated, wait at least this long for the answer."""
+"""The minimum timeout for a retry of a non-idempotent request."""
 
 PROBE_TTL_S = 30.0
-"""Before a request that must not be sent twice, check that the node still answers if it has not for this long."""
+"""Before a non-idempotent request, probe the node if its last response is older than this."""
 
 CLUSTER_PROBE_S = 1.0
-"""If all nodes are asked at the same time, a node is shown as silent after this long without an answer."""
+"""When all nodes are probed concurrently, those that take longer are reported as unreachable."""
 
 STREAM_IDLE_S = 2.0
-"""If a node sends nothing on a stream for this long, check whether it is still useful."""
+"""Check a stream's health after this long without a message."""
 
 LEADER_WATCH_DELAY_S = 0.3
-"""If a node has not answered after this time, ask another one who leads. Most requests are answered earlier."""
+"""Start watching for a new leader once a request has been pending this long. Most complete sooner."""
 
 ELECTION_S = 2.0
-"""How long that other node may take to name a leader. Elections take less time."""
+"""How long the watched node may take to report a leader. Elections are faster than this."""
 
 REFRESH_INTERVAL_S = 5.0
-"""How often to ask for the members. Without this, the client would learn new ones only when the leader changes."""
+"""The membership refresh interval. Without it, new members would be discovered only on a leader change."""
 
 REFRESH_S = 1.0
-"""How long a node may take to list the members. The caller waits for this."""
+"""The timeout for a membership refresh, which delays the caller."""

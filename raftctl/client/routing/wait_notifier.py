@@ -1,9 +1,8 @@
-"""Telling the node that the task which runs this program waits for other tasks.
+"""Notifies the node when the current task is blocked on other tasks.
 
-While a task waits for other tasks, its node can run another task in its place. Otherwise, functions that call
-functions would wait for ever as soon as every slot runs a function that waits. A task counts as waiting while the
-client in it has calls that have not ended, or watches tasks. This is also true if the program does something else at
-the same time, because the client cannot know that.
+The node can then run another task in its place. Otherwise, nested calls would deadlock once every slot held a waiting
+parent. A task counts as waiting while its client has outstanding calls or an open watch, even if the program is doing
+other work, which the client cannot detect.
 """
 
 from __future__ import annotations
@@ -20,24 +19,19 @@ from raftctl.client.routing.router import Router
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftd.pb import scheduler_pb2 as pb
 
-# When all calls of a task have ended, wait this long before telling the node that the task does not wait any more. The
-# next call often comes soon.
+# How long a task still counts as waiting after its last call finishes, because another call often follows.
 LINGER_S = 0.1
-RETRY_DELAY_S = 0.5  # the pause between two tries if the node does not answer
+RETRY_DELAY_S = 0.5
 
 
 class WaitNotifier:
-    """Tells the node when the task that runs this program waits for other tasks.
-
-    The node then runs other tasks in its place. It can refuse that, for example if too many of its tasks already wait.
-    If no task runs this program, this class does nothing.
+    """Holds a DeclareWaiting RPC open while the current task waits. Does nothing outside a task.
 
     Args:
-        router: the connections of the client.
-        on_rejected: called if the node refuses.
+        on_rejected: called if the node rejects the wait, for example because too many of its tasks are waiting.
 
     Attributes:
-        refusal: why the node has refused; None if it has not.
+        refusal: the node's rejection, if any.
     """
 
     def __init__(self, router: Router, on_rejected: Callable[[errors.RaftdError], None]) -> None:
@@ -45,9 +39,7 @@ class WaitNotifier:
         self._on_rejected = on_rejected
         self._address = os.environ.get("RAFTCTL_ADDRESS", "")
         self._is_task = bool(self._address and attempt_token())
-        self._token = (
-            ""  # of the attempt that `_declare_task` is about; a client can be kept for later attempts
-        )
+        self._token = ""  # identifies the attempt behind `_declare_task`; a client can outlive it
         self._wait_count = 0
         self._declare_task: asyncio.Task[None] | None = None
         self.refusal: errors.RaftdError | None = None
@@ -55,17 +47,14 @@ class WaitNotifier:
 
     @property
     def priority(self) -> int:
-        """A number to add to the priority of calls. It is higher in a task, so that calls from tasks run first.
+        """The priority offset for calls. It is higher inside a task, so that nested calls run first.
 
-        A recursive function then finishes one branch before the next one begins, and few tasks wait at a time.
+        Recursion then proceeds depth-first, which keeps the number of waiting tasks low.
         """
         return int(os.environ.get("RAFTD_PRIORITY", "0")) + 1 if self._is_task else 0
 
     def begin(self) -> None:
-        """Add a reason why this task waits, for example a function call that has not ended.
-
-        If it is the first reason, tell the node that the task waits.
-        """
+        """Register a wait, and notify the node if it is the first."""
         self._wait_count += 1
         if self._is_task and (self._declare_task is None or self._token != attempt_token()):
             self.close()
@@ -73,30 +62,30 @@ class WaitNotifier:
             self._declare_task = asyncio.create_task(self._declare())
 
     def end(self) -> None:
-        """Remove a reason for waiting. If none is left, tell the node soon that the task does not wait any more."""
+        """Unregister a wait. After the last one, notify the node once `LINGER_S` has passed."""
         self._wait_count -= 1
         if self._declare_task is not None and not self._wait_count:
             asyncio.get_running_loop().call_later(LINGER_S, self._stop_if_done)
 
     def begin_calls(self) -> None:
-        """Record that the client has calls that have not ended. If this is already recorded, do nothing."""
+        """Register one wait for all outstanding calls. Idempotent."""
         if not self._has_calls:
             self._has_calls = True
             self.begin()
 
     def end_calls(self) -> None:
-        """Record that all calls of the client have ended."""
+        """Unregister that wait once all calls have finished."""
         if self._has_calls:
             self._has_calls = False
             self.end()
 
     def check(self) -> None:
-        """Raise the node's error if it has refused to run other tasks while this one waits."""
+        """Raise the node's error if it rejected the wait."""
         if self.refusal is not None:
             raise self.refusal
 
     def close(self) -> None:
-        """Tell the node that the task which runs this program does not wait for other tasks any more."""
+        """Notify the node that the current task is no longer waiting."""
         if self._declare_task is not None:
             self._declare_task.cancel()
             self._declare_task = None
@@ -106,15 +95,14 @@ class WaitNotifier:
             self.close()
 
     async def _declare(self) -> None:
-        """Keep a gRPC call to the node open. While it is open, the attempt that runs now counts as waiting."""
+        """Keep the RPC open, reconnecting as needed. The current attempt counts as waiting while it is open."""
         while True:
             call = self._router.stubs(self._address).scheduler.DeclareWaiting(
                 pb.DeclareWaitingRequest(), metadata=(("authorization", f"Bearer {self._token}"),)
             )
             try:
                 await call.read()
-                # The next function in this process may wait for a call that this one has made. Nothing announces its
-                # token, so poll for it.
+                # The next attempt in this process may wait for a call made by this one, so poll for its token.
                 while not call.done() and self._token == attempt_token():  # noqa:ASYNC110  # no event exists
                     await asyncio.sleep(LINGER_S)
             except aio.AioRpcError as error:
