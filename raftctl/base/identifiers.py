@@ -1,4 +1,11 @@
-"""The ids of tasks and jobs: ``t17`` and ``j3``."""
+"""The syntax of task and job ids (``t17``, ``j3``), id ranges and selector keywords."""
+
+import re
+
+LAST = "last"
+ALL = "all"  # only for `raftctl cancel`
+MAX_RANGE = 10_000
+ID_RANGE = r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?"
 
 
 def is_job(ident: str) -> bool:
@@ -9,3 +16,14 @@ def is_job(ident: str) -> bool:
 def parse_id(ident: str) -> int:
     """Return the number in an id. Tasks and jobs that were submitted later have higher numbers."""
     return int(ident[1:])
+
+
+def is_task_id(selector: str) -> bool:
+    """Return whether a selector is a single task id."""
+    return selector.removeprefix("t").isdecimal()
+
+
+def is_selector(text: str) -> bool:
+    """Return whether a string is an id, range or keyword, or a list of them, rather than a name."""
+    parts = text.split(",")
+    return all(part in (LAST, ALL) or re.fullmatch(ID_RANGE, part) or is_task_id(part) for part in parts)

@@ -17,7 +17,7 @@ from typing import Any, Never, Self, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.arguments import validate_call, validate_methods
-from raftctl.base.identifiers import is_job
+from raftctl.base.identifiers import is_job, is_task_id
 from raftctl.client import errors, wire
 from raftctl.client import models as m
 from raftctl.client.administration import Administration
@@ -638,7 +638,7 @@ class AsyncClient(Caller, FileTransfers):
 
         try:
             async with asyncio.timeout(timeout_s):
-                if all(map(selectors.is_task_id, words)):
+                if all(map(is_task_id, words)):
                     return await wait_tasks(words)
                 if job_id:
                     raise errors.InvalidRequest(
@@ -647,9 +647,7 @@ class AsyncClient(Caller, FileTransfers):
                 awaited = selectors.WaitSet(self, await selectors.resolve(self, words, runs=True))
                 found: dict[str, list[m.Task]] = {}
                 while ids := await awaited.next():
-                    found |= {
-                        task.task_id: [task] for task in await wait_tasks(filter(selectors.is_task_id, ids))
-                    }
+                    found |= {task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))}
                     found |= {
                         ident: await self._ended_tasks(ident, on_ended) for ident in ids if is_job(ident)
                     }

@@ -12,11 +12,11 @@ import reprlib
 from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument
+from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.errors import InvalidRequest, RaftdError, Refused, from_code
-from raftctl.client.placeholders import reject_path_traversal, validate_braces, validate_separators
-from raftctl.client.reads.selectors import validate_name
+from raftctl.client.placeholders import fill, reject_path_traversal, validate_braces, validate_separators
 from raftd.base import cron
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -104,6 +104,22 @@ def validate_submission(submission: m.Submission) -> None:
     if array is not None:
         reject_path_traversal("stdout", submission.stdout, array)
         reject_path_traversal("stderr", submission.stderr, array)
+
+
+def validate_name(name: str, array: m.ArrayRange | None = None) -> None:
+    """Raise InvalidRequest if commands would parse the name of new work as a selector, and so act on other work.
+
+    Listings show a name with its placeholders replaced, so that form is validated too, for the first `MAX_RANGE` tasks.
+    """
+    titles = [name]
+    if array is not None and "{" in name:
+        indexes = map(array.index_at, range(min(array.size, MAX_RANGE)))
+        titles = [fill(name, index, array.values_at(index)) for index in indexes]
+    if selector := next(filter(is_selector, titles), None):
+        raise InvalidRequest(
+            f"{selector!r} cannot be a name: commands such as wait and cancel read it as an id, range or keyword",
+            f"another name, such as 'run-{name}'",
+        )
 
 
 def _to_message(submission: m.Submission) -> pb.Submission:

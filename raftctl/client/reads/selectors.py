@@ -17,16 +17,12 @@ from contextlib import aclosing, suppress
 from typing import Protocol
 
 from raftctl.base.durations import format_age
-from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client.errors import InvalidRequest, NotFound, Rejected, TaskNotFound, Unavailable, UnknownName
-from raftctl.client.models import Affected, ArrayRange, Job, Task, TaskState, WhoAmI, now_ms
-from raftctl.client.placeholders import fill
+from raftctl.client.models import Affected, Job, Task, TaskState, WhoAmI, now_ms
 from raftctl.discovery import last
 
-LAST = "last"
-ALL = "all"  # only for `raftctl cancel`
-MAX_RANGE = 10_000
 BATCH_SIZE = 10_000
 CANCEL_ROUNDS = 3
 
@@ -36,7 +32,6 @@ MAX_JOBS = 500
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
 
-_RANGE = re.compile(r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?")
 _UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
 
 
@@ -126,7 +121,7 @@ async def resolve(
             resolutions.append(
                 await (_resolve_last_job if prefer_jobs else _resolve_last)(client, stale=stale)
             )
-        elif match := _RANGE.fullmatch(selector):
+        elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
         elif latest := await find_newest(
             client, selector, (await client.whoami()).owner, runs=runs, stale=stale
@@ -163,32 +158,6 @@ async def resolve_one(client: TaskReader, selector: str, *, own: bool = False, r
 def unknown_name_error(name: str) -> UnknownName:
     """Return the error for a name that matches nothing."""
     return UnknownName(f"there is no task, job or name {name!r}", "raftctl task list, or raftctl job list")
-
-
-def is_task_id(selector: str) -> bool:
-    """Return whether a selector is a single task id."""
-    return selector.removeprefix("t").isdecimal()
-
-
-def is_selector(text: str) -> bool:
-    """Return whether a string is an id, range or keyword, or a list of them, rather than a name."""
-    return all(part in (LAST, ALL) or _RANGE.fullmatch(part) or is_task_id(part) for part in text.split(","))
-
-
-def validate_name(name: str, array: ArrayRange | None = None) -> None:
-    """Raise InvalidRequest if commands would parse the name of new work as a selector, and so act on other work.
-
-    Listings show a name with its placeholders replaced, so that form is validated too, for the first `MAX_RANGE` tasks.
-    """
-    titles = [name]
-    if array is not None and "{" in name:
-        indexes = map(array.index_at, range(min(array.size, MAX_RANGE)))
-        titles = [fill(name, index, array.values_at(index)) for index in indexes]
-    if selector := next(filter(is_selector, titles), None):
-        raise InvalidRequest(
-            f"{selector!r} cannot be a name: commands such as wait and cancel read it as an id, range or keyword",
-            f"another name, such as 'run-{name}'",
-        )
 
 
 def get_id(item: Task | Job) -> str:

@@ -158,7 +158,7 @@ async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ..
         return ()
     for member in response.members:
         router.nodes.learn(member.name, member.address)
-    return wire.decode_membership(response, "", serves_status=False).members
+    return wire.decode_membership(response, "", leads=False).members
 
 
 def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:

@@ -7,7 +7,7 @@ import typer
 
 from raftctl import views
 from raftctl.base.durations import parse_duration_ms
-from raftctl.base.identifiers import is_job
+from raftctl.base.identifiers import ALL, LAST, is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
@@ -359,7 +359,7 @@ async def logs(
             "--failed cannot be combined with --follow or --attempt", "raftctl logs last --failed"
         )
     async with stop_when_stdout_closes():
-        targets = await resolve_ids(client, ids or [selectors.LAST], runs=True)
+        targets = await resolve_ids(client, ids or [LAST], runs=True)
         targets = await resolve_last_runs(client, targets)
         if follow:
             task_ids = await resolve_ids(client, targets, IdKind.TASKS)
@@ -387,7 +387,7 @@ async def cancel(
     Examples:
       raftctl cancel last
     """
-    is_all = ids == [selectors.ALL]
+    is_all = ids == [ALL]
     if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
         raise UsageError(
             "name the tasks and jobs, or use either --mine or --all-owners",

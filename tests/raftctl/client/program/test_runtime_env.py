@@ -76,7 +76,7 @@ def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
 def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state, options = tmp_path / "state", surroundings_module._options_of(Submission("shell", ("pwd",)))
+    state, options = tmp_path / "state", surroundings_module._extract_options(Submission("shell", ("pwd",)))
     state.mkdir()
     # A task may submit others from its private directory, which the node deletes when that task has ended.
     for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
