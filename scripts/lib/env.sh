@@ -1,13 +1,14 @@
-# Sourced by the other scripts. Changes to the project's root and sets $python to the interpreter of .venv. Creates .venv
-# if it is missing or pyproject.toml has changed. Works with bash 3.2, which macOS has.
+# Sourced by the other scripts. Changes to the repository root, creates or updates the development environment, and sets
+# $root, $venv, $python and $uv. Must work with bash 3.2, which macOS ships.
 
 set -eu
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$root"
+. scripts/lib/venv.sh
 
-say() { printf '%s\n' "$*" >&2; }
+EXIT_SKIPPED=77 # exit status of a nightly check that cannot run on this machine
 
-# Prints the newest Python that starts. A command on PATH may only be a shim for a version that is not installed.
+# Print the newest supported Python. Each candidate is run, because it may be a shim for an uninstalled version.
 find_python() {
     local name
     for name in ${PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3 python; do
@@ -18,104 +19,103 @@ find_python() {
     done
 }
 
-# install_line PACKAGES...: print the command that installs these packages, which are given by their Debian names.
-install_line() {
+# suggest_install PACKAGES: print the command that installs these Debian packages.
+suggest_install() {
     local sudo=""
     [ "$(id -u)" = 0 ] || sudo="sudo "
+    log "try:"
     if command -v apt-get >/dev/null 2>&1; then
-        say "    ${sudo}apt-get install -y $*"
+        log "    ${sudo}apt-get install -y $1"
     elif command -v brew >/dev/null 2>&1; then
-        say "    brew install python@3.13"
+        log "    brew install python@3.13"
     else
-        say "    install these packages (Debian names): $*"
+        log "    install these packages (Debian names): $1"
     fi
 }
 
-# Prints everything that the machine lacks, and sets $missing to the list of packages.
-check_machine() {
-    local version
-    missing=""
-    base_python=$(find_python)
+# Report all missing system packages, and exit if there are any.
+check_prerequisites() {
+    local version packages=""
     if [ -z "$base_python" ]; then
-        say "error: no Python 3.11 or later on PATH"
-        missing="python3 python3-venv"
-        base_python=python3
+        log "error: no Python 3.11 or later on PATH"
+        packages="python3 python3-venv"
     elif ! "$base_python" -c 'import venv, ensurepip' >/dev/null 2>&1; then
         version=$("$base_python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-        say "error: $base_python cannot create virtual environments: its venv or ensurepip module is missing"
-        missing="python$version-venv"
+        log "error: $base_python cannot create virtual environments: its venv or ensurepip module is missing"
+        packages="python$version-venv"
     fi
-    # The renderer (mitsuba, drjit) needs this library, and small container images lack it.
+    # Slim container images omit this library.
     if [ "$(uname -s)-$(uname -m)" = Linux-x86_64 ] && ! has_libatomic; then
-        say "error: libatomic.so.1 is missing, which the renderer (mitsuba) needs"
-        missing="$missing libatomic1"
+        log "error: libatomic.so.1 is missing, which the renderer (mitsuba) needs"
+        packages="$packages libatomic1"
+    fi
+    if [ -n "$packages" ]; then
+        suggest_install "${packages# }"
+        exit 1
     fi
 }
 
 has_libatomic() {
-    if command -v "$base_python" >/dev/null 2>&1; then
+    if [ -n "$base_python" ]; then
         "$base_python" -c 'import ctypes; ctypes.CDLL("libatomic.so.1")' >/dev/null 2>&1
     else
-        ls /lib/x86_64-linux-gnu/libatomic.so.1 /usr/lib/x86_64-linux-gnu/libatomic.so.1 /usr/lib64/libatomic.so.1 \
-            >/dev/null 2>&1
+        [ -e /usr/lib/x86_64-linux-gnu/libatomic.so.1 ] || [ -e /usr/lib64/libatomic.so.1 ]
     fi
 }
 
-# Prints what .venv depends on: pyproject.toml, the version of Python, and the path of the project.
-stamp_of_env() {
-    "$base_python" -c '
-import hashlib, pathlib, sys
-print(hashlib.sha256(pathlib.Path("pyproject.toml").read_bytes()).hexdigest(), sys.version.split()[0], pathlib.Path.cwd())'
-}
-
-# install PYTHON ARGS...: install packages for this interpreter. uv takes 7 seconds for what takes pip 35. If uv fails, for
-# example because only the settings of pip name the package index, use pip. Repeat pip after a damaged download, which it
-# detects but does not repeat itself.
-install() {
-    local for_python=$1 try
+# pip_install PYTHON ARGS...: install packages for this interpreter. Prefers uv (7 s instead of 35 s) and falls back to
+# pip, for example if the package index is configured only for pip. pip does not retry corrupt downloads itself.
+pip_install() {
+    local target=$1 attempt
     shift
-    if [ -x .venv/uv/bin/uv ]; then
-        # The error of uv is hidden: it does not matter if pip succeeds, and otherwise pip prints its own.
-        .venv/uv/bin/uv pip install -q --python "$for_python" "$@" 2>/dev/null && return
-        say "using pip instead of uv, which takes a little longer ..."
+    if [ -x "$uv" ]; then
+        # uv's error is irrelevant if pip succeeds, and otherwise pip prints its own.
+        "$uv" pip install -q --python "$target" "$@" 2>/dev/null && return
+        log "using pip instead of uv, which takes a little longer ..."
     fi
-    .venv/bin/python -m pip --version >/dev/null 2>&1 || .venv/bin/python -m ensurepip --default-pip >/dev/null
-    for try in 1 2 3; do
-        .venv/bin/python -m pip --python "$for_python" install -qq --disable-pip-version-check "$@" && return
-        say "pip install failed (attempt $try of 3)"
+    "$python" -m pip --version >/dev/null 2>&1 || "$python" -m ensurepip --default-pip >/dev/null
+    for attempt in 1 2 3; do
+        "$python" -m pip --python "$target" install -qq --disable-pip-version-check "$@" && return
+        log "pip install failed (attempt $attempt of 3)"
     done
     return 1
 }
 
-make_env() {
-    local stamp
-    check_machine
-    if [ -n "$missing" ]; then
-        say "try:"
-        # shellcheck disable=SC2086
-        install_line $missing
-        exit 1
-    fi
-    python="$root/.venv/bin/python"
-    stamp=$(stamp_of_env)
-    if [ -x "$python" ] && [ "$(cat .venv/stamp 2>/dev/null)" = "$stamp" ]; then
-        return
-    fi
-    say "creating .venv with $("$base_python" --version) ..."
-    rm -rf .venv
-    "$base_python" -m venv --without-pip .venv
-    # Not into the environment itself: raftd uses uv if it finds it there, and tests need to choose another one.
-    # Try the pip of the system first, because installing pip takes longer than installing everything else with uv.
-    set -- --only-binary :all: --target .venv/uv uv
-    "$base_python" -m pip --python "$python" install -qq --disable-pip-version-check "$@" 2>/dev/null ||
-        install "$python" "$@" || say "continuing without uv"
-    # Without this setting, each start of Python would first import a module that finds the project: 15 ms.
-    install "$python" --config-settings editable_mode=compat --editable '.[dev,render,web]' pip
-    printf '%s\n' "$stamp" > .venv/stamp
+# install_editable PYTHON EXTRAS ARGS...: install this checkout. The compat mode avoids an import hook that would add
+# 15 ms to every interpreter startup.
+install_editable() {
+    UV_BUILD_CONSTRAINT=scripts/constraints.txt PIP_BUILD_CONSTRAINT=scripts/constraints.txt \
+        pip_install "$1" --config-settings editable_mode=compat --editable ".[$2]" "${@:3}"
 }
 
-# Some container images set this variable. The tests and clusters start hundreds of processes, and without cached bytecode
-# each of them would compile the same files again.
+# Print the pinned test tools, for environments whose other packages float on purpose.
+list_test_tools() { grep -E '^(hypothesis|pytest)' scripts/constraints.txt; }
+
+install_dev_packages() {
+    # Keep uv out of the environment's bin/: raftd would use it, and tests need to substitute their own.
+    # Try the system's pip first, because bootstrapping pip takes longer than installing everything else with uv.
+    set -- --only-binary :all: --constraint scripts/constraints.txt --target "$venv/uv" uv
+    "$base_python" -m pip --python "$python" install -qq --disable-pip-version-check "$@" 2>/dev/null ||
+        pip_install "$python" "$@" || log "continuing without uv"
+    install_editable "$python" dev,render,web --constraint scripts/constraints.txt pip
+    # Users get this version; scripts/gen_constraints explains why developers do not.
+    [ -z "${LATEST_TYPER:-}" ] || pip_install "$python" 'typer==0.29.*'
+}
+
+# Some container images set this. Without cached bytecode, each of the hundreds of processes that the tests start would
+# recompile the same files.
 unset PYTHONDONTWRITEBYTECODE
 
-make_env
+base_python=$(find_python)
+check_prerequisites
+if [ -n "${LATEST_TYPER:-}" ]; then
+    venv=$root/build/envs/latest-typer
+elif is_foreign .venv; then
+    venv=$root/build/envs/dev
+    [ -d "$venv" ] || log "note: leaving your own .venv untouched; the scripts use build/envs/dev instead"
+else
+    venv=$root/.venv
+fi
+python=$venv/bin/python
+uv=$venv/uv/bin/uv
+ensure_venv "$venv" install_dev_packages

@@ -9,7 +9,7 @@ The output directory contains:
   Python's working directory with ``unpackArchive``.
 - ``sizes.json``: sizes of the large files in bytes, for the progress bar. Content-Length is unusable if the server
   compresses responses.
-- ``render_licences.txt``
+- ``licences.txt``
 """
 
 import argparse
@@ -149,7 +149,7 @@ def read_page_files() -> dict[str, bytes]:
 
 
 def render_licences(wheel: Path) -> bytes:
-    """Return ``render_licences.txt``."""
+    """Return ``licences.txt``."""
     with zipfile.ZipFile(wheel) as archive:
         msgspec = archive.read(f"msgspec-{MSGSPEC}.dist-info/licenses/LICENSE").decode()
     return LICENCES.format(msgspec=msgspec, own=(ROOT / "LICENSE").read_text()).encode()

@@ -201,17 +201,21 @@ class Installer:
 
     def _make_environment(self, name: str, packages: Sequence[str]) -> Path | None:
         directory = self._directory / "-".join(packages)
-        python = directory / "bin" / "python"
-        complete = directory / "complete"
-        if complete.exists():
+        python = directory / "venv" / "bin" / "python"
+        stamp = directory / "stamp"  # same convention as scripts/lib/venv.sh
+        if directory.is_symlink() or (not stamp.exists() and any(directory.glob("*"))):
+            sys.exit(f"refusing to use {directory}, which this script did not create")
+        directory.mkdir(parents=True, exist_ok=True)
+        stamp.touch()
+        if stamp.read_text():
             return python
         log(f"installing {' '.join(packages)} with pip ...")
-        venv.create(directory, clear=True, with_pip=True)
+        venv.create(directory / "venv", clear=True, with_pip=True)
         pip = (str(python), "-m", "pip", "install", "-qq", "--disable-pip-version-check", *packages)
         if subprocess.run(pip, check=False).returncode:
             log(f"skipping {name}: pip could not install {' '.join(packages)}")
             return None
-        complete.touch()
+        stamp.write_text(" ".join(packages))
         return python
 
 

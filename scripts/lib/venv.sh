@@ -1,0 +1,43 @@
+# Creates virtual environments without ever touching one that somebody else made. Sourced by env.sh.
+#
+# A directory belongs to the scripts if it contains a file named `stamp`. That file is created first and never removed.
+# It stays empty until the installation has succeeded, so an interrupted run is detected and starts over.
+
+log() { printf '%s\n' "$*" >&2; }
+
+# is_foreign PATH: succeed unless the path is missing, an empty directory, or a directory that the scripts created.
+is_foreign() {
+    [ -L "$1" ] || { [ -e "$1" ] && [ ! -f "$1/stamp" ] && [ -n "$(ls -A "$1")" ]; }
+}
+
+exit_if_foreign() {
+    is_foreign "$1" || return 0
+    log "error: refusing to use $1, which these scripts did not create"
+    log "try: move it elsewhere"
+    exit 1
+}
+
+# reset_directory DIR: create or empty a directory, and mark it as ours.
+reset_directory() {
+    exit_if_foreign "$1"
+    mkdir -p "$1"
+    : >"$1/stamp"
+    find "$1" -mindepth 1 -maxdepth 1 ! -name stamp -exec rm -rf {} +
+}
+
+# ensure_venv DIR [COMMAND...]: unless DIR is up to date, recreate it with $base_python and run COMMAND to populate it.
+ensure_venv() {
+    local directory=$1 version stamp
+    shift
+    exit_if_foreign "$directory"
+    version=$("$base_python" --version)
+    stamp="$(cat pyproject.toml scripts/constraints.txt | cksum) $version $PWD"
+    if [ -x "$directory/bin/python" ] && [ "$(cat "$directory/stamp")" = "$stamp" ]; then
+        return
+    fi
+    log "creating ${directory#"$PWD"/} with $version ..."
+    reset_directory "$directory"
+    "$base_python" -m venv --without-pip "$directory"
+    "$@"
+    printf '%s\n' "$stamp" >"$directory/stamp"
+}
