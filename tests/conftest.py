@@ -1,23 +1,20 @@
-"""Fixtures and settings for all tests: no test uses the clusters or the settings of the user who runs it."""
+"""Global test configuration: Hypothesis profile, implied markers, async tests and isolation from user state."""
 
 import asyncio
 import gc
 import inspect
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Generator, Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support import EFFORT, ROOT
-from tests.support.browser import find_chromium
+from tests.support import EFFORT
 from tests.support.steady_loop import SteadyLoop
-from tests.verification.budget.figures import BUDGET_PYTHON
+
+pytest_plugins = ["tests.support.selection"]
 
 # By default, pytest shows the operands of a failed assertion only in test modules and conftests.
 pytest.register_assert_rewrite(
@@ -34,8 +31,7 @@ pytest.register_assert_rewrite(
     "tests.verification.sim.shared_world",
 )
 
-# No deadlines, because a slow machine is not a failing test. In CI the examples are the same in every run;
-# scripts/nightly tries new ones each time.
+# No deadlines: a slow machine must not fail a test. Examples are deterministic in CI and random in scripts/nightly.
 settings.register_profile(
     "project",
     max_examples=35 * EFFORT,
@@ -47,23 +43,16 @@ settings.register_profile(
 settings.load_profile("project")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    # A shell starts background jobs with SIGINT ignored, and child processes of the tests would inherit that. Tests
-    # that send Ctrl-C to them would then fail.
+    # Shells start background jobs with SIGINT ignored. Subprocesses would inherit that and break the Ctrl-C tests.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# With Python's default of 700, the collector looks at large test data again and again, such as the syntax trees of
-# test_tidy.py.
+# At the default threshold of 700, the collector keeps rescanning large test data such as test_tidy.py's ASTs.
 gc.set_threshold(50_000)
-
-EXIT_UNSUPPORTED = 77
-"""Exit code if this machine can run none of the collected tests. ``scripts/nightly`` does not count it as a failure."""
-_ALL_UNSUPPORTED = pytest.StashKey[bool]()
 
 E2E_DIRECTORIES = {Path(__file__).parent / name for name in ("e2e", "external")}
 E2E_TIMEOUT_S = 400
-"""Limit for one test and the start of its cluster: some tests run twenty commands that may take seconds each.
-"""
-LONG_FILES = (
+"""Timeout per test, including cluster startup. Some tests run twenty commands that can take seconds each."""
+SLOWEST_FILES = (
     "test_sdk",
     "test_runtime_env",
     "test_cluster_lifecycle",
@@ -77,69 +66,31 @@ LONG_FILES = (
     "test_workload",
     "test_other_users",
 )
-"""The files of tests/e2e that take longest, in this order.
-
-They start first, because a long file that starts last would delay the end of the whole run.
-"""
-
-
-@cache
-def impossible_marks() -> dict[str, str]:
-    """Return the marks whose tests cannot run on this machine, each with a description for the user."""
-    impossible = {}
-    probe = "unshare --net --uts --mount --pid --fork --mount-proc ip link set lo up"
-    if subprocess.run(["sh", "-c", probe], capture_output=True, check=False).returncode != 0:
-        impossible["hosts"] = (
-            "tests with several hosts, which need root and the program ip (package iproute2)"
-        )
-    if find_chromium() is None:
-        impossible["browser"] = "tests of the web page, which need the browser Chromium (package chromium)"
-    if sys.version_info[:2] != BUDGET_PYTHON and not (ROOT / ".git").exists():
-        impossible["budget"] = "the bytecode budget, which needs a git clone on this Python version"
-    return impossible
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say which tests cannot run on this machine."""
-    for description in impossible_marks().values():
-        terminalreporter.write_line(f"left out: {description}")
-
-
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Distinguish tests that cannot run on this machine from a selection that matches no tests."""
-    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.stash.get(
-        _ALL_UNSUPPORTED, False
-    ):
-        session.exitstatus = EXIT_UNSUPPORTED
+"""The slowest e2e files, in descending order. They start first so that none becomes a straggler."""
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(
-    session: pytest.Session, items: list[pytest.Item]
-) -> Generator[None, None, None]:
-    """Add the marks `e2e` and `ci`, drop the tests that cannot run here, and put the long files first."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+    """Add the implied `e2e` and `ci` markers before tests are selected, and schedule the slowest files first."""
     for item in items:
         if E2E_DIRECTORIES.intersection(item.path.parents):
             item.add_marker(pytest.mark.e2e)
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(E2E_TIMEOUT_S))
         marks = {mark.name for mark in item.iter_markers()}
-        # Real clusters cost the most time, so scripts/test runs only the chosen ones.
+        # Real clusters are expensive, so the short level includes only the main paths.
         if "e2e" in marks and not marks & {"main_path", "nightly"}:
             item.add_marker(pytest.mark.ci)
     yield  # pytest applies -k and -m
-    supported = [item for item in items if not any(map(item.get_closest_marker, impossible_marks()))]
-    session.stash[_ALL_UNSUPPORTED] = bool(items) and not supported
-    items[:] = supported
-    order = {name: place for place, name in enumerate(LONG_FILES)}
+    order = {name: rank for rank, name in enumerate(SLOWEST_FILES)}
     items.sort(key=lambda item: order.get(item.path.stem, len(order)))
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run each ``async def`` test on a new event loop. Fixtures run outside of this loop.
+    """Run each ``async def`` test on a fresh event loop. Fixtures run outside that loop.
 
-    A test that hangs is cancelled shortly before its timeout. It then cleans up, and the report shows the line at which
-    it has waited; pytest's own report would show only the event loop.
+    A hanging test is cancelled just before its timeout, so that it cleans up and the traceback shows the pending await.
+    pytest-timeout alone would show only the event loop.
     """
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
@@ -148,35 +99,35 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     mark = pyfuncitem.get_closest_marker("timeout")
     timeout_s = float(mark.args[0] if mark else pyfuncitem.config.getini("timeout"))
 
-    async def bounded() -> None:
+    async def run_with_timeout() -> None:
         async with asyncio.timeout(0.95 * timeout_s):
             await pyfuncitem.obj(**arguments)
 
     is_steady = pyfuncitem.get_closest_marker("steady_time") is not None
     with asyncio.Runner(loop_factory=SteadyLoop if is_steady else None) as runner:
-        runner.run(bounded())
+        runner.run(run_with_timeout())
     return True
 
 
 def pytest_collection_finish() -> None:
-    """Keep the garbage collector away from the collected tests.
+    """Exclude the collected tests from garbage collection.
 
-    It needs 0.3 s to look at them. On a busy machine, that is longer than a command waits for a node in this process.
+    Scanning them takes 0.3 s. On a busy machine, that exceeds a command's timeout for an in-process node.
     """
     gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _no_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def _isolate_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
         for name in list(os.environ):
             if name.startswith(("RAFTD_", "RAFTCTL_")):
                 patch.delenv(name)
-        # Tests must not depend on the width and the colours of the terminal in which they run.
+        # Tests must not depend on terminal size or colour support.
         for name in ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR"):
             patch.delenv(name, raising=False)
-        # Many containers set this variable. It would hide output that stays in a buffer on the machines of users.
+        # Many containers set this, which would hide missing flushes.
         patch.delenv("PYTHONUNBUFFERED", raising=False)
         for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
             patch.setenv(name, str(home))

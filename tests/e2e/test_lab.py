@@ -11,7 +11,7 @@ import pytest
 from docs.lab.lessons import LESSONS, RULES
 from tests.e2e.lab_page import ROOT, TIMEOUT_S, LabPage, served_lab
 
-pytestmark = [pytest.mark.check("lab"), pytest.mark.browser, pytest.mark.nightly]
+pytestmark = [pytest.mark.check("lab"), pytest.mark.browser, pytest.mark.nightly, pytest.mark.requires("npm")]
 
 BROKEN = "#properties .broken"
 ON_THEIR_WAY = ".message:not(.arrived, .lost)"

@@ -12,6 +12,7 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.requires("make")
 def test_make_runs_each_rule_as_a_task(cluster: ClusterFactory, tmp_path: Path) -> None:
     one = cluster(1, name="default")
     for sample in "abc":

@@ -24,7 +24,11 @@ from tests.support.old_versions import source_of
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, PATIENT, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.check("upgrade"), pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.check("upgrade"),
+    pytest.mark.timeout(1800),
+    pytest.mark.requires("git", files=[".git"]),
+]
 
 OLD_VERSION, OLD_COMMIT = "0.4.0", "758639bb"
 PACKAGES = ("raftd", "raftctl")

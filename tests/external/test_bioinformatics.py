@@ -10,7 +10,7 @@ import pytest
 from tests.support.doc_examples import follow, recipe
 from tests.support.process_cluster import ClusterFactory
 
-pytestmark = pytest.mark.check("pipeline")
+pytestmark = [pytest.mark.check("pipeline"), pytest.mark.requires("bwa", "samtools")]
 
 READS = {"a.fq": 10, "b.fastq": 20, "c.fq": 30}
 

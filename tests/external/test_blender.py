@@ -17,7 +17,7 @@ from tests.support.doc_examples import Command, File, follow, steps
 from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.check("blender")
+pytestmark = [pytest.mark.check("blender"), pytest.mark.requires("blender", "ffmpeg")]
 
 FRAMES = 6
 

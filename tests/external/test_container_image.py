@@ -10,7 +10,11 @@ import pytest
 from raftd import __version__
 from tests.support import ROOT
 
-pytestmark = pytest.mark.check("image")
+pytestmark = [
+    pytest.mark.check("image"),
+    pytest.mark.root,
+    pytest.mark.requires("buildah", files=["build/image/raft.tar"]),
+]
 
 
 @pytest.fixture

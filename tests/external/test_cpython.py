@@ -26,7 +26,7 @@ from raftctl import Future, RaftExecutor
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.check("cpython")
+pytestmark = [pytest.mark.check("cpython"), pytest.mark.requires(modules=["test.test_concurrent_futures"])]
 
 PACKAGE = "test.test_concurrent_futures"
 

@@ -9,7 +9,7 @@ from tests.support.named_map import FIRST, SECOND, wait_for_gate
 from tests.support.process_cluster import ClusterFactory
 from tests.support.sdk_programs import DEADLINE_S
 
-pytestmark = pytest.mark.check("jupyter")
+pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipykernel"])]
 
 
 def test_a_new_kernel_gets_all_results(cluster: ClusterFactory) -> None:

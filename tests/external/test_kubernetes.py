@@ -26,7 +26,12 @@ from tests.support import ROOT
 from tests.support.hosts import Host, Program
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.check("kubernetes"), pytest.mark.hosts, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.check("kubernetes"),
+    pytest.mark.hosts,
+    pytest.mark.timeout(1200),
+    pytest.mark.requires("etcd", "helm", "kube-apiserver", "kubectl"),
+]
 
 PAGE = (ROOT / "contrib" / "chart" / "README.md").read_text()
 INSTALL, ADD_WORKERS, FROM_A_LAPTOP, REPLACE, NEW_WORKER_FILE = (

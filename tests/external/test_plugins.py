@@ -18,7 +18,10 @@ from tests.support.doc_examples import Command, follow, recipe
 from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.check("plugins")
+pytestmark = [
+    pytest.mark.check("plugins"),
+    pytest.mark.requires(modules=["hydra_plugins.raft_launcher", "snakemake_executor_plugin_raft"]),
+]
 
 DEADLINE_S = 60
 SECRET = "a-very-secret-value"

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.check("prometheus")
+pytestmark = [pytest.mark.check("prometheus"), pytest.mark.root, pytest.mark.requires("prometheus")]
 
 SMALL = "segment_bytes = 65536\n"
 """With small log files, a node needs space for the next one soon."""

@@ -13,7 +13,7 @@ import pytest
 from raftctl import RaftExecutor
 from tests.support.process_cluster import ProcessCluster
 
-pytestmark = pytest.mark.check("libraries")
+pytestmark = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["torch"])]
 
 
 def train(seed: int) -> tuple[list[int], int]:

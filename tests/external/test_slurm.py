@@ -15,7 +15,12 @@ from tests.support.hosts import Host, network
 from tests.support.slurm import start_slurm
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.check("slurm"), pytest.mark.hosts, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.check("slurm"),
+    pytest.mark.hosts,
+    pytest.mark.timeout(600),
+    pytest.mark.requires("slurmctld"),
+]
 
 POOL = "raftctl pool slurm cpu --interval 1s --idle-timeout 5s"
 

@@ -22,7 +22,12 @@ SSHD = "/usr/sbin/sshd"
 DEBIAN_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/games"
 NAMES = ("m1", "m2", "m3", "w1", "w2")
 
-pytestmark = [pytest.mark.check("ssh"), pytest.mark.hosts, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.check("ssh"),
+    pytest.mark.hosts,
+    pytest.mark.timeout(600),
+    pytest.mark.requires("ssh", "/usr/sbin/sshd"),
+]
 
 
 @contextmanager

@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.originals.process_pool import POOL, with_main_guard
 from tests.support.process_cluster import ProcessCluster, new_home
 
-pytestmark = pytest.mark.check("jupyter")
+pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"])]
 
 SIX_AT_ONCE = """
     import dask

@@ -18,7 +18,7 @@ from tests.support.jupyter import kernel
 from tests.support.process_cluster import ProcessCluster
 from tests.support.sdk_programs import DEADLINE_S
 
-pytestmark = pytest.mark.check("jupyter")
+pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["IPython", "django", "gevent"])]
 
 # The source of a module in which NUMBER is edited, a cell, and an expression that returns the number.
 EDITED = {

@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.originals.cron_cases import COUNT, LISTED, REFUSED, SAME, ZONE, format_times
 
-pytestmark = pytest.mark.check("cron")
+pytestmark = [pytest.mark.check("cron"), pytest.mark.root, pytest.mark.requires("cc", "cron")]
 
 # A sleep waits for the commands, and then moves the clock. With faketime, cron would skip minutes on a busy machine.
 CLOCK = r"""

@@ -11,10 +11,10 @@ import pytest
 from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.slot.projects import with_project, write_files
 
-pytestmark = pytest.mark.check("projects")
+pytestmark = [pytest.mark.check("projects"), pytest.mark.requires("uv")]
 
 ROOT = Path(__file__).parents[3]
-UV = os.environ.get("REAL_UV") or shutil.which("uv") or "uv"
+UV = shutil.which("uv") or "uv"
 ENV = {
     **os.environ,
     "PATH": f"{Path(UV).parent}:{os.defpath}",

@@ -29,6 +29,7 @@ from tests.verification.sim.world import run
 SEED_LIMIT_S = 120
 """Time limit of one seed. Normal seeds take less than 12 s, so only an infinite loop reaches the limit."""
 MEMORY_BYTES = 4 << 30
+ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
 BOUND = Bound(proposals=1, losses=0, crashes=0, states=60_000)
 NOT_A_RULE = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
@@ -130,7 +131,19 @@ def _explore() -> None:
 
 def _test(paths: list[str]) -> None:
     ran = subprocess.run(
-        [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", "-p", "no:xdist", *paths],
+        [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-x",
+            "-q",
+            "-p",
+            "no:cacheprovider",
+            "-p",
+            "no:xdist",
+            *ALL_LEVELS,
+            *paths,
+        ],
         capture_output=True,
         text=True,
         check=False,

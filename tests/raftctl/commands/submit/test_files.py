@@ -281,6 +281,7 @@ def test_the_files_of_a_job_are_written_although_one_task_failed(
     assert shell("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
 
 
+@pytest.mark.requires("git")
 def test_a_project_is_sent_without_the_files_that_git_ignores(
     shell: Shell, cluster: ThreadedCluster, here: Path, tmp_path: Path
 ) -> None:

@@ -18,18 +18,19 @@ from raftd.scheduler.state.model import Value
 from raftd.scheduler.state.placeholders import fill
 from raftd.slot.scripts import with_shell
 
+SHELLS = ["sh", "bash", pytest.param("zsh", marks=pytest.mark.requires("zsh"))]
 VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 
 def printed_by(shell: str, line: str, value: str) -> str:
-    """Return what a command line prints on a node. If this machine does not have the shell, sh runs it."""
+    """Return what a command line prints on a node."""
     words: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
     words = [fill(word, 0, [Value("n", "7"), Value("", value)]) for word in words]
     words = with_shell(words, shell, os.environ["PATH"])
     return subprocess.run(words, capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.parametrize("shell", ["sh", "bash", "zsh"])
+@pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
     ("line", "printed"),
     [
@@ -56,6 +57,7 @@ def test_a_variable_of_the_shell_can_have_the_name_of_a_value(value: str) -> Non
     assert subprocess.check_output(words, text=True) == value + " ${n}\n"
 
 
+@pytest.mark.requires("zsh")
 def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
     assert printed_by("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
     assert printed_by("zsh", "echo {}", "=ls") == "=ls\n"
@@ -108,7 +110,7 @@ ATTACKS = [
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("shell", ["sh", "bash", "zsh"])
+@pytest.mark.parametrize("shell", SHELLS)
 def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
     for line, (v, w) in itertools.product(LINES, ATTACKS):
         with suppress(UsageError):

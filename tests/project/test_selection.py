@@ -1,0 +1,93 @@
+"""Test selection and skips (``tests/support/selection.py``), observed through a pytest subprocess."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT, repository_files
+
+LEVELS = """
+def test_short(): pass
+@mark.ci
+def test_ci(): pass
+@mark.nightly
+def test_nightly(): pass
+@mark.ci
+@mark.nightly
+@mark.check("lab")
+def test_check(): pass
+@mark.check("ssh")
+def test_unleveled_check(): pass
+"""
+REQUIREMENTS = """
+@mark.requires("sh", modules=["os.path"], files=["pyproject.toml"])
+def test_available(): pass
+@mark.hosts
+def test_namespaces(): pass
+@mark.requires("no-such-program")
+def test_program(): pass
+@mark.requires(modules=["no_such.module"])
+def test_module(): pass
+@mark.requires(files=["no-such-file"])
+def test_file(): pass
+@mark.browser
+def test_browser(): pass
+@mark.skip
+def test_plain_skip(): pass
+"""
+
+
+def run_pytest(directory: Path, source: str, *args: str, **variables: str) -> tuple[int, dict[str, str]]:
+    """Run the tests in `source`. Return the exit status and each test's outcome."""
+    (directory / "test_sample.py").write_text(f"from pytest import mark\n{source}")
+    process = subprocess.run(
+        [sys.executable, "-m", "pytest", "-v", "-p", "tests.support.selection", *args],
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables},
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    return process.returncode, dict(re.findall(r"::test_(\w+) ([A-Z]+)", process.stdout))
+
+
+@pytest.mark.parametrize(
+    ("args", "expected"),
+    [
+        ([], "short"),
+        (["."], "short"),
+        (["-m", "ci"], "ci"),
+        (["-m", "nightly"], "nightly"),
+        ([".", "-m", "not nightly"], "short ci"),
+        (["test_sample.py"], "short ci nightly check unleveled_check"),
+        (["test_sample.py::test_check"], "check"),
+    ],
+)
+def test_arguments_select_levels(tmp_path: Path, args: list[str], expected: str) -> None:
+    assert run_pytest(tmp_path, LEVELS, *args) == (0, dict.fromkeys(expected.split(), "PASSED"))
+
+
+@pytest.mark.parametrize(("strict", "status", "outcome"), [("", 0, "SKIPPED"), ("1", 1, "ERROR")])
+def test_strict_mode_allows_only_namespace_skips(
+    tmp_path: Path, strict: str, status: int, outcome: str
+) -> None:
+    (tmp_path / "sh").symlink_to("/bin/sh")
+    expected = dict.fromkeys(("program", "module", "file", "browser", "plain_skip"), outcome)
+    expected |= {"available": "PASSED", "namespaces": "SKIPPED"}
+    assert run_pytest(tmp_path, REQUIREMENTS, PATH=str(tmp_path), TEST_STRICT_SKIPS=strict) == (
+        status,
+        expected,
+    )
+
+
+def test_check_markers_match_the_nightly_checks_that_run_tests() -> None:
+    sources = "".join(path.read_text(encoding="utf-8") for path in repository_files("tests/**/test_*.py"))
+    script = (ROOT / "scripts" / "nightly").read_text()
+    functions = re.findall(r"^check_(\w+)\(\) \{(.*?)\}$", script, re.MULTILINE | re.DOTALL)
+    checks = {name for name, body in functions if "run_tests" in body}
+    assert checks
+    assert checks == set(re.findall(r'pytest\.mark\.check\("(\w+)"\)', sources))

@@ -1,0 +1,93 @@
+"""Pytest plugin that selects tests by level and skips those with missing requirements. See tests/README.md."""
+
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Generator, Iterator
+from functools import cache
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.browser import find_chromium
+from tests.verification.budget.figures import BUDGET_PYTHON
+
+_SKIP_IS_EXPECTED = pytest.StashKey[bool]()
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    if config.option.markexpr:
+        return []
+    return ['level: short, plus all tests in files named explicitly (for every level: -m "not check")']
+
+
+def pytest_collection_modifyitems(
+    session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
+) -> None:
+    """Outside explicitly named files, deselect nightly checks and, unless -m is given, the slower levels."""
+    markers = ("check",) if config.option.markexpr else ("check", "ci", "nightly")
+    selected: list[pytest.Item] = []
+    deselected: list[pytest.Item] = []
+    for item in items:
+        is_selected = session.isinitpath(item.path) or not any(map(item.get_closest_marker, markers))
+        (selected if is_selected else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip a test that cannot run on this machine, before its fixtures are set up."""
+    if any(map(item.get_closest_marker, ("hosts", "root"))) and not _can_create_namespaces():
+        item.stash[_SKIP_IS_EXPECTED] = True
+        pytest.skip("requires root and Linux namespaces")
+    if requirements := ", ".join(_find_missing_requirements(item)):
+        pytest.skip(f"requires {requirements}")
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Turn unexpected skips into failures if TEST_STRICT_SKIPS is set."""
+    report = yield
+    if report.skipped and os.environ.get("TEST_STRICT_SKIPS") and _SKIP_IS_EXPECTED not in item.stash:
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"{reason} (an error because TEST_STRICT_SKIPS is set)"
+    return report
+
+
+def _find_missing_requirements(item: pytest.Item) -> Iterator[str]:
+    for marker in item.iter_markers("requires"):
+        yield from (f"the program {name}" for name in marker.args if not shutil.which(name))
+        modules = marker.kwargs.get("modules", ())
+        yield from (f"the Python module {name}" for name in modules if not _is_importable(name))
+        yield from (
+            f"the file {name}" for name in marker.kwargs.get("files", ()) if not (ROOT / name).exists()
+        )
+    if item.get_closest_marker("hosts") and not shutil.which("ip"):
+        yield "the program ip (package iproute2)"
+    if item.get_closest_marker("browser") and not find_chromium():
+        yield "Chromium (package chromium)"
+    if (
+        item.get_closest_marker("budget")
+        and sys.version_info[:2] != BUDGET_PYTHON
+        and not (ROOT / ".git").exists()
+    ):
+        yield "a git clone on this Python version"
+
+
+def _is_importable(module: str) -> bool:
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ModuleNotFoundError:  # the parent package is missing
+        return False
+
+
+@cache
+def _can_create_namespaces() -> bool:
+    # Configuring a network needs a capability of its own. A missing `ip` is reported separately.
+    command = "ip link set lo up" if shutil.which("ip") else "true"
+    probe = f"unshare --net --uts --mount --pid --fork --mount-proc {command}"
+    return subprocess.run(["sh", "-c", probe], capture_output=True, check=False).returncode == 0
