@@ -1,6 +1,6 @@
 /** Draws one row for each node: its log, the leader's indexes for it, and the tables that its entries give. */
 
-import { create, find } from './dashboard/elements.js'
+import { create, byId } from './dashboard/elements.js'
 
 const MIN_COLUMNS = 4
 const WIDE_COLUMNS = 7 // longer logs have room only for the terms
@@ -48,7 +48,7 @@ export function drawLogs(frame, chosen) {
   const leader = chosen.role === 'leader' ? chosen : newestLeader(frame)
   const length = Math.max(MIN_COLUMNS, ...frame.nodes.map(node => node.snapshot + node.log.length))
   const indexes = Array.from({ length }, (_, position) => position + 1)
-  const logs = find('logs')
+  const logs = byId('logs')
   const width = logs.offsetWidth
   const known = new Set([...logs.querySelectorAll('.entry')].map(box => box.title))
   logs.className = classes({ short: length === MIN_COLUMNS, long: length > WIDE_COLUMNS })
@@ -56,7 +56,7 @@ export function drawLogs(frame, chosen) {
   const rows = frame.nodes.map(node => logRow(frame, node, leader, indexes))
   logs.replaceChildren(row('th', ['entry', ...indexes.map(index => `#${index}`)]), ...rows)
   for (const box of logs.querySelectorAll('.entry')) box.classList.toggle('changed', !known.has(box.title))
-  if (logs.offsetWidth > width) find('log-window').scrollLeft = logs.offsetWidth
+  if (logs.offsetWidth > width) byId('log-window').scrollLeft = logs.offsetWidth
   const head = row('th', ['next', 'match', 'Executing', 'Free Nodes'])
-  find('tables').replaceChildren(head, ...frame.nodes.map(node => tablesRow(node, leader)))
+  byId('tables').replaceChildren(head, ...frame.nodes.map(node => tablesRow(node, leader)))
 }

@@ -1,7 +1,7 @@
 /** Sends the student's clicks and keys to the engine, and draws its answers (see shapes.py). */
 
 import { drawMessageActions, drawNodeActions } from './actions.js'
-import { find, write } from './dashboard/elements.js'
+import { byId, setText } from './dashboard/elements.js'
 import { drawLesson, drawProperties, drawRules, listLessons, notify } from './lesson.js'
 import { drawLogs, newestLeader } from './logs.js'
 import { loadLab } from './python.js'
@@ -18,7 +18,7 @@ let playTimer = null
 let addressTimer = null
 
 const ask = (name, argument = '') => JSON.parse(lab.call(name, String(argument)))
-const stepMs = () => STEP_MS / 2 ** find('speed').value
+const stepMs = () => STEP_MS / 2 ** byId('speed').value
 const countBroken = () => view.frame.properties.filter(property => property.proof).length
 
 function call(name, argument) {
@@ -46,19 +46,19 @@ function draw() {
   drawLinks(frame)
   drawNodes(frame, message ? null : node.id, chooseNode)
   drawMessages(frame, chosen.message, chooseMessage, Math.min(stepMs(), STEP_MS) / 3)
-  find('node-actions').hidden = Boolean(message)
-  find('message-actions').hidden = !message
+  byId('node-actions').hidden = Boolean(message)
+  byId('message-actions').hidden = !message
   if (message) drawMessageActions(frame, message, run)
   else drawNodeActions(frame, node, run)
 }
 
 function drawStep(frame) {
-  Object.assign(find('position'), { max: view.length, value: view.position })
-  write(find('count'), `Step ${view.position} of ${view.length}`)
-  write(find('sentence'), frame.sentence)
-  write(find('section'), frame.section)
-  find('show-message').disabled = !frame.message
-  find('show-code').disabled = !frame.function
+  Object.assign(byId('position'), { max: view.length, value: view.position })
+  setText(byId('count'), `Step ${view.position} of ${view.length}`)
+  setText(byId('sentence'), frame.sentence)
+  setText(byId('section'), frame.section)
+  byId('show-message').disabled = !frame.message
+  byId('show-code').disabled = !frame.function
 }
 
 function chooseNode(node) {
@@ -74,20 +74,20 @@ function chooseMessage(message) {
 
 function showDialog(id) {
   pause()
-  find(id).showModal()
+  byId(id).showModal()
 }
 
 function showCode() {
   const { file, line, source } = view.frame.function
-  write(find('code-name'), `${file}, line ${line}`)
-  write(find('source'), source)
+  setText(byId('code-name'), `${file}, line ${line}`)
+  setText(byId('source'), source)
   showDialog('code')
 }
 
 function pause() {
   clearTimeout(playTimer)
   playTimer = null
-  write(find('play'), 'Play')
+  setText(byId('play'), 'Play')
 }
 
 /** Take steps until `isDone` returns true, the lesson ends, or a property breaks. */
@@ -97,7 +97,7 @@ function play(isDone) {
   call('next')
   if (view.error || view.finished || countBroken() > broken || isDone()) return
   playTimer = setTimeout(play, stepMs(), isDone)
-  write(find('play'), 'Pause')
+  setText(byId('play'), 'Pause')
 }
 
 /** Return whether the next step has another narration. */
@@ -116,7 +116,7 @@ function move(name, argument) {
 function openAddress() {
   chosen = {}
   move('open', location.hash.slice(1))
-  find('break').open = !view.lesson
+  byId('break').open = !view.lesson
 }
 
 const clicks = {
@@ -142,7 +142,7 @@ const keys = {
 
 function pressKey(event) {
   if (event.ctrlKey || event.altKey || event.metaKey || document.querySelector('dialog[open]')) return
-  if (event.target === find('speed') && event.key.length > 1) return
+  if (event.target === byId('speed') && event.key.length > 1) return
   if (/^[1-9]$/.test(event.key)) chooseNode(Number(event.key))
   if (!keys[event.key]) return
   event.preventDefault()
@@ -150,12 +150,12 @@ function pressKey(event) {
   keys[event.key]()
 }
 
-for (const id in clicks) find(id).onclick = clicks[id]
-find('position').oninput = event => move('go', event.target.value)
+for (const id in clicks) byId(id).onclick = clicks[id]
+byId('position').oninput = event => move('go', event.target.value)
 addEventListener('keydown', pressKey)
 addEventListener('hashchange', openAddress)
 addEventListener('error', event => notify(`The lab has failed. Reload the page. ${event.message.slice(-300)}`))
 listLessons(lessons)
-find('loading').hidden = true
-find('lab').hidden = false
+byId('loading').hidden = true
+byId('lab').hidden = false
 openAddress()

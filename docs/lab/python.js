@@ -1,6 +1,6 @@
 /** Loads Python and the lab's engine, and shows the progress. */
 
-import { find, write } from './dashboard/elements.js'
+import { byId, setText } from './dashboard/elements.js'
 
 async function get(path) {
   const response = await fetch(path)
@@ -10,11 +10,11 @@ async function get(path) {
 
 /** Fetch a file into the browser's cache. Pyodide does not report its own progress. */
 async function preload(path) {
-  const progress = find('progress')
+  const progress = byId('progress')
   const reader = (await get(path)).body.getReader()
   for (let part = await reader.read(); !part.done; part = await reader.read()) {
     progress.value += part.value.length
-    write(find('loading-text'), `Loading Python: ${Math.round(100 * progress.position)}%`)
+    setText(byId('loading-text'), `Loading Python: ${Math.round(100 * progress.position)}%`)
   }
 }
 
@@ -35,14 +35,14 @@ async function startPython() {
 /** Return the `Lab` of engine.py. */
 export async function loadLab() {
   const sizes = await (await get('sizes.json')).json()
-  find('progress').max = Object.values(sizes).reduce((sum, size) => sum + size)
+  byId('progress').max = Object.values(sizes).reduce((sum, size) => sum + size)
   // Wait for all files even if one fails: their progress would overwrite the error message.
   const downloads = Object.keys(sizes).map(preload)
   await Promise.allSettled(downloads)
   await Promise.all(downloads)
 
-  find('progress').removeAttribute('value')
-  write(find('loading-text'), 'Starting Python and the Raft core…')
+  byId('progress').removeAttribute('value')
+  setText(byId('loading-text'), 'Starting Python and the Raft core…')
   const python = await startPython()
   python.unpackArchive(await (await get('lab.zip')).arrayBuffer(), 'zip')
   return python.pyimport('docs.lab.engine').Lab()

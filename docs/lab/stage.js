@@ -1,6 +1,6 @@
 /** Draws the nodes on a ring, their links, and the messages. Places are percentages of the stage. */
 
-import { create, find, showList, write } from './dashboard/elements.js'
+import { create, byId, renderList, setText } from './dashboard/elements.js'
 import { classes, termColour } from './logs.js'
 
 const SHORT_NAMES = { RequestVote: 'Vote?', AppendEntries: 'Append', InstallSnapshot: 'Snapshot' }
@@ -22,7 +22,7 @@ export function drawLinks(frame) {
   const ids = frame.nodes.map(node => node.id)
   const pairs = ids.flatMap(a => ids.filter(b => a < b).map(b => [a, b]))
   const make = () => document.createElementNS('http://www.w3.org/2000/svg', 'line')
-  showList(find('links'), pairs, String, make, (line, [a, b]) => {
+  renderList(byId('links'), pairs, String, make, (line, [a, b]) => {
     const from = placeOf(frame, a)
     const to = placeOf(frame, b)
     const ends = { x1: from.x, y1: from.y, x2: to.x, y2: to.y }
@@ -45,7 +45,7 @@ export function drawNodes(frame, chosen, choose) {
   const make = node => create('button', { onclick: () => choose(node.id) },
     create('span', { className: 'disc' }, create('b', {}, `S${node.id}`), create('small')),
     create('span', { className: 'label' }, create('b'), create('small')))
-  showList(find('nodes'), frame.nodes, node => node.id, make, (button, node) => {
+  renderList(byId('nodes'), frame.nodes, node => node.id, make, (button, node) => {
     const place = placeOf(frame, node.id)
     const [disc, label] = button.children
     button.className = `node ${node.role} ${termColour(node.term)} ` + classes({
@@ -56,15 +56,15 @@ export function drawNodes(frame, chosen, choose) {
     button.ariaPressed = node.id === chosen
     Object.assign(button.style, asStyle(place))
     button.style.setProperty('--timer', node.role === 'down' ? 0 : 1 - node.elapsed / node.timeout)
-    write(disc.lastChild, `term ${node.term}`)
-    write(label.firstChild, node.role.replace('_', '-'))
-    write(label.lastChild, describeVote(node))
+    setText(disc.lastChild, `term ${node.term}`)
+    setText(label.firstChild, node.role.replace('_', '-'))
+    setText(label.lastChild, describeVote(node))
   })
 }
 
 /** Return an arrow towards the receiver, a short name, and the indexes of the entries. */
 function labelOf(message, from, to) {
-  const { width, height } = find('stage').getBoundingClientRect()
+  const { width, height } = byId('stage').getBoundingClientRect()
   const arrow = create('i', { className: 'arrow' })
   arrow.style.rotate = `${Math.atan2((to.y - from.y) * height, (to.x - from.x) * width)}rad`
   const answer = message.ok ? 'yes' : 'no'
@@ -82,7 +82,7 @@ export function drawMessages(frame, chosen, choose, duration) {
   const messages = [...frame.messages, frame.message].filter(Boolean).sort((a, b) => a.id - b.id)
   const hasArrived = message => message === frame.message && !frame.lost
   const make = message => create('button', { onclick: () => choose(message.id) })
-  showList(find('messages'), messages, message => message.id, make, (button, message) => {
+  renderList(byId('messages'), messages, message => message.id, make, (button, message) => {
     const from = placeOf(frame, message.sender)
     const to = placeOf(frame, message.receiver)
     // The oldest message of each direction is the nearest to its receiver.

@@ -41,15 +41,17 @@ class Administration:
             NodeUnreachable: no node answers.
         """
         limit_s = self._sender.resolve_timeout(timeout_s)
-        answers = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
-        if probe.find_leader(answers.infos.values()) is None:
-            await answers.query_reported_leader()
-        leader = probe.find_leader(answers.infos.values())
-        chosen = leader or max(answers.infos.values(), key=lambda info: info.last_applied, default=None)
-        if chosen is None:
+        results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
+        if probe.find_leader(results.infos.values()) is None:
+            await results.query_reported_leader()
+        leader = probe.find_leader(results.infos.values())
+        source = leader or max(results.infos.values(), key=lambda info: info.last_applied, default=None)
+        if source is None:
             raise diagnosis.unreachable_error(self._router)
-        answer = await self._ask(chosen.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
-        return wire.decode_membership(answer, chosen.name, leads=leader is not None)
+        response = await self._call_node(
+            source.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s
+        )
+        return wire.decode_membership(response, source.name, leads=leader is not None)
 
     async def add_member(
         self,
@@ -133,9 +135,9 @@ class Administration:
             InvalidChange: it is still a member, and some of its blobs would have too few copies without it.
         """
         request = admin.CheckDepartureRequest(name=name, successor=successor)
-        answer = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
-        output_count = answer.lacking_output_count if answer.HasField("lacking_output_count") else None
-        return answer.is_done, answer.lacking_count, output_count
+        response = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
+        output_count = response.lacking_output_count if response.HasField("lacking_output_count") else None
+        return response.is_done, response.lacking_count, output_count
 
     async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
         """Make another voter the leader; return when it leads.
@@ -148,8 +150,8 @@ class Administration:
             TransferFailed: the target did not become the leader; the old leader still leads.
         """
         request = admin.TransferLeadershipRequest(target=target)
-        answer = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout_s)
-        return n.Leadership(answer.leader, answer.term)
+        response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout_s)
+        return n.Leadership(response.leader, response.term)
 
     async def why_no_leader(self) -> errors.RaftdError:
         """Return, not raise, the error that explains why the cluster has no leader and what to do about it."""
@@ -168,11 +170,11 @@ class Administration:
         """
         limit_s, request = self._sender.resolve_timeout(timeout_s), admin.NodeInfoRequest()
         try:
-            address, worker = await self._address_of(node, limit_s), ""
+            address, worker = await self._resolve_address(node, limit_s), ""
         except errors.NodeNotFound:
             address, worker = self._router.nodes.best, node
-        answer = await self._router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
-        return wire.NODE_INFO.from_message(answer)
+        response = await self._router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
+        return wire.NODE_INFO.from_message(response)
 
     async def node_infos(self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S) -> dict[str, n.NodeInfo]:
         """Return the `NodeInfo` of each known node that answers, by name."""
@@ -188,12 +190,12 @@ class Administration:
         Raises:
             NodeUnreachable: no node answers.
         """
-        answers = await probe.probe_all(self._router, timeout_s)
-        if not answers.infos:
+        results = await probe.probe_all(self._router, timeout_s)
+        if not results.infos:
             raise diagnosis.unreachable_error(self._router)
         await probe.discover_members(self._router, timeout_s)
-        await answers.query_new()
-        return answers.infos, answers.unreachable_names()
+        await results.query_new()
+        return results.infos, results.unreachable_names()
 
     def watch_raft(
         self, *, follow: bool = True, answer_s: float = timeouts.CLUSTER_PROBE_S
@@ -222,15 +224,15 @@ class Administration:
             only_terms: leave out what the entries contain. This saves the node most of the work.
         """
         request = admin.ReadLogRequest(entry_count=entry_count, only_terms=only_terms)
-        answer = await self._ask(node, lambda s: s.admin.ReadLog, request, timeout_s)
-        return wire.NODE_LOG.from_message(answer)
+        response = await self._call_node(node, lambda s: s.admin.ReadLog, request, timeout_s)
+        return wire.NODE_LOG.from_message(response)
 
     async def take_snapshot(self, node: str, *, timeout_s: float | None = None) -> n.SnapshotTaken:
         """Make a node write a snapshot of its state now, and delete the log entries that the snapshot covers."""
         request = admin.TakeSnapshotRequest()
-        answer = await self._ask(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
+        response = await self._call_node(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
         name = self._router.nodes.name_of(node) if ":" in node else node
-        return n.SnapshotTaken(name, answer.index, answer.term, answer.size_bytes, answer.first_index)
+        return n.SnapshotTaken(name, response.index, response.term, response.size_bytes, response.first_index)
 
     async def backup(
         self,
@@ -325,10 +327,10 @@ class Administration:
 
     async def settings(self, *, timeout_s: float | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
-        answer = await self._sender.call_once(
+        response = await self._sender.call_once(
             lambda s: s.admin.GetSettings, admin.GetSettingsRequest(), timeout_s
         )
-        return tuple(map(wire.SETTING.from_message, answer.settings))
+        return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def set_settings(
         self, changes: Mapping[str, int], *, timeout_s: float | None = None
@@ -339,8 +341,8 @@ class Administration:
             InvalidRequest: a name is unknown, or a value is out of its bounds.
         """
         request = admin.SetSettingsRequest(changes=dict(changes))
-        answer = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout_s)
-        return tuple(map(wire.SETTING.from_message, answer.settings))
+        response = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout_s)
+        return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def invite(
         self, name: str, role: str, *, duration_ms: int = 0, timeout_s: float | None = None
@@ -373,8 +375,8 @@ class Administration:
             NotFound: there is no invitation with this name.
         """
         request = admin.UninviteRequest(name=name, now=now)
-        answer = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout_s)
-        return dict(sorted(answer.workers.items()))
+        response = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout_s)
+        return dict(sorted(response.workers.items()))
 
     async def renew_key(self, certificates: str = "", *, timeout_s: float | None = None) -> n.KeyRenewal:
         """Take one step in replacing the signing key and the cluster's token, as ``cluster renew-key`` does.
@@ -383,27 +385,31 @@ class Administration:
             certificates: empty to begin. Then those of the last answer, after the caller's join file has got them.
         """
         request = admin.RenewKeyRequest(certificates=certificates)
-        answer = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout_s)
-        return n.KeyRenewal(answer.certificates, dict(answer.missing), answer.ended)
+        response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout_s)
+        return n.KeyRenewal(response.certificates, dict(response.missing), response.ended)
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""
-        answer = await self._sender.call_once(
+        response = await self._sender.call_once(
             lambda s: s.admin.GetInvitations, admin.GetInvitationsRequest(), timeout_s
         )
         return tuple(
-            n.Invitation(one.name, one.role, one.left_ms or None, one.state, tuple(one.workers))
-            for one in answer.invitations
+            n.Invitation(row.name, row.role, row.left_ms or None, row.state, tuple(row.workers))
+            for row in response.invitations
         )
 
     # --- how nodes are asked ------------------------------------------------------------------------------------------
 
-    async def _ask(self, node: str, pick: UnaryRpc[Req, Res], request: Req, timeout_s: float | None) -> Res:
+    async def _call_node(
+        self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout_s: float | None
+    ) -> Res:
         """Send a request to one node, without repeating it."""
         limit_s = self._sender.resolve_timeout(timeout_s)
-        return await self._router.call_node(await self._address_of(node, limit_s), pick, request, limit_s)
+        return await self._router.call_node(
+            await self._resolve_address(node, limit_s), method, request, limit_s
+        )
 
-    async def _address_of(self, node: str, timeout_s: float) -> str:
+    async def _resolve_address(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
         if self._router.nodes.address_of(node) is None:

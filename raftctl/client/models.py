@@ -195,33 +195,37 @@ class Submission(Record):
     def __post_init__(self) -> None:
         # Most submissions need no conversion, and a program can create thousands in a second.
         if (
-            tuple(map(type, astuple(self))) in _usual_types
-            and not any(_collections_of(self))
+            tuple(map(type, astuple(self))) in _validated_types
+            and not any(_get_collections(self))
             and {str}.issuperset(map(type, self.args))
         ):
             return
         args: object = self.args
         array: object = self.array
         if isinstance(args, str):
-            meant = ["sh", "-c", args] if self.kind == "shell" and " " in args else args.split()
-            raise TypeError(f"Submission: args must be a list of arguments, not one text; try: {meant}")
+            argv = ["sh", "-c", args] if self.kind == "shell" and " " in args else args.split()
+            raise TypeError(f"Submission: args must be a list of arguments, not one text; try: {argv}")
         if isinstance(array, range):
             force_setattr(self, "array", ArrayRange.of(array))
         after = coerce_argument("Submission", "after", self.after, Iterable[Dependency | str])
-        force_setattr(self, "after", [_dependency(one) if isinstance(one, str) else one for one in after])
+        force_setattr(
+            self, "after", [_parse_dependency(dep) if isinstance(dep, str) else dep for dep in after]
+        )
         coerce_fields(self)
-        _usual_types.add(tuple(map(type, astuple(self))))
+        _validated_types.add(tuple(map(type, astuple(self))))
 
 
-_collections_of = attrgetter("after", "env", "require", "files", "limits", "outputs", "inputs", "inherit_env")
+_get_collections = attrgetter(
+    "after", "env", "require", "files", "limits", "outputs", "inputs", "inherit_env"
+)
 
-_usual_types: set[tuple[type, ...]] = set()
+_validated_types: set[tuple[type, ...]] = set()
 """The types of all fields of the submissions that were converted so far."""
 
 
-def _dependency(text: str) -> Dependency:
-    ident, _, condition = text.partition(":")
-    return Dependency(ident, coerce_argument("Submission", "after", condition or "ok", Condition))
+def _parse_dependency(text: str) -> Dependency:
+    target_id, _, condition = text.partition(":")
+    return Dependency(target_id, coerce_argument("Submission", "after", condition or "ok", Condition))
 
 
 class Needs(Record):
@@ -537,7 +541,7 @@ class Job(ReadResult):
     @property
     def task_ids(self) -> tuple[str, ...]:
         """The ids of its own tasks, in the order of their indices or positions. See also `current_task_ids`."""
-        return tuple(f"t{self.first_task_id + at}" for at in range(self.total - self.reused_count))
+        return tuple(f"t{self.first_task_id + offset}" for offset in range(self.total - self.reused_count))
 
     @property
     def ended(self) -> int:

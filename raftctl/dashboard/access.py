@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 TOKEN_HEADER = "x-raftctl-token"
 
-SAFETY = {
+SECURITY_HEADERS = {
     "cache-control": "no-cache",
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src blob: data:; base-uri 'self'; form-action 'none'; frame-ancestors 'none'",
@@ -38,7 +38,7 @@ Browsers ask for each file again (``no-cache``). Otherwise they would mix script
 """
 
 
-class Access:
+class AccessMiddleware:
     """Answers with 403 to all requests that do not come from a page of this server.
 
     Args:
@@ -48,21 +48,21 @@ class Access:
         url: another address of this server, as browsers write it, or empty. A proxy may keep its path or remove it.
 
     Attributes:
-        is_used: set when a browser has asked for the page.
+        first_request: set when a browser has asked for the page.
     """
 
     def __init__(self, app: ASGIApp, port: int, token: str, url: str = "") -> None:
         self._app = app
         self._origins = {host: {f"http://{host}"} for host in (f"127.0.0.1:{port}", f"localhost:{port}")}
         """The origins that are accepted with each host."""
-        public = urlsplit(url)
-        self._prefix = unquote(public.path).rstrip("/")
+        public_url = urlsplit(url)
+        self._prefix = unquote(public_url.path).rstrip("/")
         if url:
-            self._origins.setdefault(public.netloc, set())
+            self._origins.setdefault(public_url.netloc, set())
             for origins in self._origins.values():  # a proxy may replace the host with our own
-                origins.add(f"{public.scheme}://{public.netloc}")
+                origins.add(f"{public_url.scheme}://{public_url.netloc}")
         self._token = token
-        self.is_used = asyncio.Event()
+        self.first_request = asyncio.Event()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request, as the protocol ASGI requires."""
@@ -70,22 +70,22 @@ class Access:
             await self._app(scope, receive, send)
             return
 
-        async def send_safely(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
-                for name, value in SAFETY.items():
+                for name, value in SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
             await send(message)
 
         if f"{scope['path']}/".startswith(f"{self._prefix}/"):
             scope = {**scope, "path": scope["path"].removeprefix(self._prefix) or "/"}
-        refusal = self._refusal(scope["path"], Headers(scope=scope))
-        if refusal is None:
-            self.is_used.set()
-        app = self._app if refusal is None else PlainTextResponse(refusal, 403)
-        await app(scope, receive, send_safely)
+        error = self._validate(scope["path"], Headers(scope=scope))
+        if error is None:
+            self.first_request.set()
+        app = self._app if error is None else PlainTextResponse(error, 403)
+        await app(scope, receive, send_with_headers)
 
-    def _refusal(self, path: str, headers: Headers) -> str | None:
+    def _validate(self, path: str, headers: Headers) -> str | None:
         """Return why a request is refused; None if it is allowed."""
         host, origin = headers.get("host", ""), headers.get("origin")
         if host not in self._origins:

@@ -16,9 +16,9 @@ COLUMNS = ("task", "attempt", "node", "slot", "started", "ended", "outcome", "jo
 in `OUTCOME_NAMES`. ``index`` is -1 if the task belongs to no array.
 """
 
-OUTCOME_NAMES = tuple(str(OUTCOMES[number]) for number in range(len(OUTCOMES)))
+OUTCOME_NAMES = tuple(str(OUTCOMES[code]) for code in range(len(OUTCOMES)))
 
-_NUMBERS = {outcome: number for number, outcome in OUTCOMES.items()}
+_OUTCOME_CODES = {outcome: code for code, outcome in OUTCOMES.items()}
 
 
 class AttemptTable:
@@ -38,53 +38,53 @@ class AttemptTable:
             )  # fmt: skip
             self._rows = {row[:2]: row for row in zip(*columns, strict=True)}
             self.texts = list(history.texts)
-        self._positions = {text: position for position, text in enumerate(self.texts)}
-        self._taken_texts_count = 0
+        self._string_indexes = {text: index for index, text in enumerate(self.texts)}
+        self._sent_string_count = 0
 
     def __len__(self) -> int:
         return len(self._rows)
 
-    def columns(self) -> dict[str, list[int]]:
+    def to_columns(self) -> dict[str, list[int]]:
         """Return all attempts by column."""
         columns = [list(column) for column in zip(*self._rows.values(), strict=True)]
         return dict(zip(COLUMNS, columns or [[] for _ in COLUMNS], strict=True))
 
     def update(self, task: Task) -> list[Row]:
         """Take over the attempts of a task. Return the rows that are new or have changed."""
-        changed = []
-        for row in self._rows_of(task):
+        changed_rows = []
+        for row in self._build_rows(task):
             if self._rows.get(row[:2]) != row:
                 self._rows[row[:2]] = row
-                changed.append(row)
-        return changed
+                changed_rows.append(row)
+        return changed_rows
 
-    def take_new_texts(self) -> list[str]:
+    def take_new_strings(self) -> list[str]:
         """Return the texts that were added since the last call."""
-        new = self.texts[self._taken_texts_count :]
-        self._taken_texts_count = len(self.texts)
-        return new
+        strings = self.texts[self._sent_string_count :]
+        self._sent_string_count = len(self.texts)
+        return strings
 
-    def _rows_of(self, task: Task) -> list[Row]:
+    def _build_rows(self, task: Task) -> list[Row]:
         """Return the attempts that have begun. The others still wait for their slot, or were withdrawn."""
         return [
             (
                 parse_id(task.task_id),
-                one.number,
-                self._position(one.node),
-                one.slot,
-                one.started_at_ms or one.occupied_at_ms or 0,
-                one.ended_at_ms or 0,
-                _NUMBERS[one.outcome],
+                attempt.number,
+                self._intern(attempt.node),
+                attempt.slot,
+                attempt.started_at_ms or attempt.occupied_at_ms or 0,
+                attempt.ended_at_ms or 0,
+                _OUTCOME_CODES[attempt.outcome],
                 parse_id(task.job_id) if task.job_id else 0,
                 -1 if task.array_index is None else task.array_index,
-                self._position(task.name or task.kind),
+                self._intern(task.name or task.kind),
             )
-            for one in task.attempts
-            if one.started_at_ms or one.occupied_at_ms
+            for attempt in task.attempts
+            if attempt.started_at_ms or attempt.occupied_at_ms
         ]
 
-    def _position(self, text: str) -> int:
-        position = self._positions.setdefault(text, len(self.texts))
-        if position == len(self.texts):
+    def _intern(self, text: str) -> int:
+        index = self._string_indexes.setdefault(text, len(self.texts))
+        if index == len(self.texts):
             self.texts.append(text)
-        return position
+        return index

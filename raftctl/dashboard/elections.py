@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from raftctl.base.text import natural_key
 from raftctl.client.nodes import RaftEvent
 
-TOGETHER_MS = 1_000
+MERGE_WINDOW_MS = 1_000
 """Equal events of several nodes within this time are one step."""
-PAUSE_MS = 60_000
+MAX_GAP_MS = 60_000
 """What happened longer than this before an election is not its cause, and what happens later is not its result."""
 
 MAX_STEPS = 100
@@ -126,10 +126,10 @@ RULES: dict[str, tuple[str, str, str]] = {
 }
 """For each kind of event: a sentence with words for one and for several nodes, the rule behind it, and its source."""
 
-ENDS_LEADERSHIP = frozenset({"heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"})
-SHOWS_LOSS = frozenset({"peer_ended", "transfer_started", "pre_voted", "asks_for_votes"}) | ENDS_LEADERSHIP
+STEP_DOWN_EVENTS = frozenset({"heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"})
+LOSS_EVENTS = frozenset({"peer_ended", "transfer_started", "pre_voted", "asks_for_votes"}) | STEP_DOWN_EVENTS
 """These show that the nodes need a new leader."""
-ELECTION = frozenset(
+VOTE_EVENTS = frozenset(
     {
         "asks_for_pre_votes",
         "pre_voted",
@@ -140,9 +140,9 @@ ELECTION = frozenset(
         "not_elected",
     }
 )
-RESULTS = frozenset({"voted", "refused_vote", "leads", "follows", "term_began"})
+TRAILING_EVENTS = frozenset({"voted", "refused_vote", "leads", "follows", "term_began"})
 """These can happen after a node was elected, and still belong to its election."""
-CHOICE = re.compile(r"\[(.*?)\|(.*?)\]")
+PLURAL_FORMS = re.compile(r"\[(.*?)\|(.*?)\]")
 """The words for one and for several nodes in `RULES`."""
 
 
@@ -187,25 +187,25 @@ def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
     Args:
         events: the events of all nodes, sorted by time.
     """
-    found = [_Round()]
-    latest, following = found[0], _Round()
+    rounds = [_Round()]
+    last_round, next_round = rounds[0], _Round()
     for event in events:
-        if event.event in ("leads", "follows") and event.term > latest.term:
-            following.leader = event.node if event.event == "leads" else event.peers[0]
-            following.add(event)
-            found.append(following)
-            latest, following = following, _Round()
-        elif latest.has_result(event):
-            latest.add(event)
+        if event.event in ("leads", "follows") and event.term > last_round.term:
+            next_round.leader = event.node if event.event == "leads" else event.peers[0]
+            next_round.add(event)
+            rounds.append(next_round)
+            last_round, next_round = next_round, _Round()
+        elif last_round.includes(event):
+            last_round.add(event)
         elif event.event == "transfer_failed":
-            following = _Round()  # the leader goes on
-        elif latest.may_end_with(event) or (event.event == "started" and following.shows_loss):
-            if not following.shows_loss and following.ended_before(event):
-                following = _Round()
-            following.add(event)
-    if following.shows_loss:
-        found.append(following)
-    return [Election(one.leader, one.term, _steps(one.events)) for one in found[1:]]
+            next_round = _Round()  # the leader goes on
+        elif last_round.is_challenged_by(event) or (event.event == "started" and next_round.needs_leader):
+            if not next_round.needs_leader and next_round.is_stale_at(event):
+                next_round = _Round()
+            next_round.add(event)
+    if next_round.needs_leader:
+        rounds.append(next_round)
+    return [Election(round_.leader, round_.term, _merge_steps(round_.events)) for round_ in rounds[1:]]
 
 
 class _Round:
@@ -215,68 +215,68 @@ class _Round:
         self.leader: str | None = None
         self.term = 0
         self.events: list[RaftEvent] = []
-        self.shows_loss = False
+        self.needs_leader = False
         """Whether the nodes need a new leader. A node that is cut off asks for pre-votes, but no other node agrees."""
 
     def add(self, event: RaftEvent) -> None:
         self.events.append(event)
-        self.shows_loss = self.shows_loss or event.event in SHOWS_LOSS
+        self.needs_leader = self.needs_leader or event.event in LOSS_EVENTS
         self.term = max(self.term, event.term)
 
-    def ended_before(self, event: RaftEvent) -> bool:
+    def is_stale_at(self, event: RaftEvent) -> bool:
         """Whether the last event was so long before this one that they have nothing to do with each other."""
-        return bool(self.events) and event.at_ms - self.events[-1].at_ms > PAUSE_MS
+        return bool(self.events) and event.at_ms - self.events[-1].at_ms > MAX_GAP_MS
 
-    def has_result(self, event: RaftEvent) -> bool:
+    def includes(self, event: RaftEvent) -> bool:
         """Whether an event still belongs to this election, although a node was elected before it."""
-        if self.leader is None or self.ended_before(event):
+        if self.leader is None or self.is_stale_at(event):
             return False
-        if event.event in ENDS_LEADERSHIP:
+        if event.event in STEP_DOWN_EVENTS:
             return event.node != self.leader  # an earlier leader notices that it was replaced
         if event.event == "term_began" and event.node != self.leader:
             return False  # the followers notice the same a moment later
-        return event.event in RESULTS and event.term == self.term
+        return event.event in TRAILING_EVENTS and event.term == self.term
 
-    def may_end_with(self, event: RaftEvent) -> bool:
+    def is_challenged_by(self, event: RaftEvent) -> bool:
         """Whether an event can be the reason why the leader of this election is replaced, or a part of the next one."""
         if event.event in ("peer_ended", "leader_silent"):
             return self.leader in event.peers
-        if event.event in {"cut", "healed", "transfer_started"} | ENDS_LEADERSHIP:
+        if event.event in {"cut", "healed", "transfer_started"} | STEP_DOWN_EVENTS:
             return event.node == self.leader
         if event.event == "started":
             return self.leader is None
-        return event.event in ELECTION and event.term > self.term
+        return event.event in VOTE_EVENTS and event.term > self.term
 
 
-def _steps(events: Iterable[RaftEvent]) -> tuple[Step, ...]:
+def _merge_steps(events: Iterable[RaftEvent]) -> tuple[Step, ...]:
     """Collect equal events of several nodes in one step, also if there are others between them."""
     groups: list[list[RaftEvent]] = []
-    latest: dict[tuple[object, ...], list[RaftEvent]] = {}
+    open_groups: dict[tuple[object, ...], list[RaftEvent]] = {}
     for event in events:
-        same = latest.get(_subject(event))
-        if same is not None and (same is groups[-1] or event.at_ms - same[0].at_ms < TOGETHER_MS):
-            same.append(event)
+        group = open_groups.get(_get_merge_key(event))
+        if group is not None and (group is groups[-1] or event.at_ms - group[0].at_ms < MERGE_WINDOW_MS):
+            group.append(event)
         else:
             groups.append([event])
-            latest[_subject(event)] = groups[-1]
+            open_groups[_get_merge_key(event)] = groups[-1]
     if len(groups) > MAX_STEPS:
         groups[MAX_STEPS // 2 : -MAX_STEPS // 2] = []
-    return tuple(map(_step, groups))
+    return tuple(map(_build_step, groups))
 
 
-def _subject(event: RaftEvent) -> tuple[object, ...]:
+def _get_merge_key(event: RaftEvent) -> tuple[object, ...]:
     return event.event, event.term, event.peers
 
 
-def _step(events: Sequence[RaftEvent]) -> Step:
+def _build_step(events: Sequence[RaftEvent]) -> Step:
     first = events[0]
     nodes = tuple(sorted({event.node for event in events}, key=natural_key))
     sentence, rule, source = RULES[first.event]
-    words = CHOICE.sub(lambda found: found[1] if len(nodes) == 1 else found[2], sentence)
-    text = words.format(nodes=_listed(nodes), peers=_listed(first.peers), term=first.term)
+    template = PLURAL_FORMS.sub(lambda match: match[1] if len(nodes) == 1 else match[2], sentence)
+    text = template.format(nodes=_join_names(nodes), peers=_join_names(first.peers), term=first.term)
     return Step(first.at_ms, first.event, nodes, first.peers, text, rule, source)
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Return names as text: ``n1, n2 and n3``."""
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))

@@ -11,11 +11,11 @@ from raftctl.client.errors import NodeNotFound, Unavailable
 from raftctl.client.models import now_ms
 from raftctl.client.routing import timeouts
 
-ENTRIES_SHOWN = 60
+TAIL_LENGTH = 60
 
 
 @dataclass(frozen=True, slots=True)
-class LogEnd:
+class LogTail:
     """The end of one node's log.
 
     Attributes:
@@ -33,8 +33,8 @@ class LogEnd:
 
 
 async def read_logs(
-    client: AsyncClient, nodes: Iterable[str], absent: Collection[str], before: Mapping[str, LogEnd]
-) -> dict[str, LogEnd]:
+    client: AsyncClient, nodes: Iterable[str], absent: Collection[str], previous: Mapping[str, LogTail]
+) -> dict[str, LogTail]:
     """Ask all nodes at the same moment; otherwise some logs would seem to be shorter.
 
     Args:
@@ -42,17 +42,17 @@ async def read_logs(
         before: the earlier result. It has the last known logs of the nodes that do not answer now.
     """
 
-    async def read(node: str) -> LogEnd:
+    async def read(node: str) -> LogTail:
         try:
             if node not in absent:
                 log = await client.admin.read_log(
-                    node, entry_count=ENTRIES_SHOWN, only_terms=True, timeout_s=timeouts.CLUSTER_PROBE_S
+                    node, entry_count=TAIL_LENGTH, only_terms=True, timeout_s=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
-                return LogEnd(node, terms, log.last_index, log.commit_index)
+                return LogTail(node, terms, log.last_index, log.commit_index)
         except (Unavailable, NodeNotFound):
             pass  # the page shows that the node does not answer
-        known = before.get(node, LogEnd(node))
-        return known if known.known_at_ms is not None else replace(known, known_at_ms=now_ms())
+        tail = previous.get(node, LogTail(node))
+        return tail if tail.known_at_ms is not None else replace(tail, known_at_ms=now_ms())
 
     return {log.node: log for log in await asyncio.gather(*map(read, nodes))}

@@ -12,15 +12,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
-MAX_INSTRUCTIONS = 50_000
-MAX_PIECES = 1_000
+MAX_OPCODES = 50_000
+MAX_TOKENS = 1_000
 MAX_DEPTH = 10
 MAX_CHARS = 1_000
 
 _CONSTANTS = {"NONE": "None", "NEWTRUE": "True", "NEWFALSE": "False"}
 _BRACKETS = {"list": "[]", "tuple": "()", "dict": "{}", "set": "{}", "frozenset": "{}"}
 _NUMPY_FORMATS = {"'f8'": "<d", "'f4'": "<f", "'i8'": "<q", "'i4'": "<i", "'b1'": "?"}
-_FILLING = ("APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS", "BUILD")
+_MUTATING_OPCODES = ("APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS", "BUILD")
 
 
 @dataclass(slots=True)
@@ -39,65 +39,65 @@ def describe(data: bytes) -> str:
     stacks: list[list[_Value]] = [[]]  # each mark begins a new one
     memo: dict[object, _Value] = {}
     try:
-        for code, argument, _ in islice(pickletools.genops(data), MAX_INSTRUCTIONS):
-            if code.name == "STOP":
-                pieces = list(islice(_pieces(stacks[0][-1], MAX_DEPTH), MAX_PIECES))
-                return "".join(pieces) + "…" * (len(pieces) == MAX_PIECES)
-            if code.name == "MARK":
+        for opcode, argument, _ in islice(pickletools.genops(data), MAX_OPCODES):
+            if opcode.name == "STOP":
+                tokens = list(islice(_iter_tokens(stacks[0][-1], MAX_DEPTH), MAX_TOKENS))
+                return "".join(tokens) + "…" * (len(tokens) == MAX_TOKENS)
+            if opcode.name == "MARK":
                 stacks.append([])
-            elif code.name == "MEMOIZE" or code.name.endswith("PUT"):
+            elif opcode.name == "MEMOIZE" or opcode.name.endswith("PUT"):
                 memo[len(memo) if argument is None else argument] = stacks[-1][-1]
-            elif code.name.endswith("GET"):
+            elif opcode.name.endswith("GET"):
                 stacks[-1].append(memo[argument])
             else:
-                taken = code.stack_before
-                marked = stacks.pop() if pickletools.markobject in taken else None
-                count = len(taken) if marked is None else taken.index(pickletools.markobject)
-                operands = [stacks[-1].pop() for _ in range(count)][::-1] + (marked or [])
-                stacks[-1] += [_result(code, argument, operands) for _ in code.stack_after]
-        start = "".join(islice(_pieces(stacks[0][0], MAX_DEPTH), MAX_PIECES))
+                inputs = opcode.stack_before
+                mark_items = stacks.pop() if pickletools.markobject in inputs else None
+                count = len(inputs) if mark_items is None else inputs.index(pickletools.markobject)
+                operands = [stacks[-1].pop() for _ in range(count)][::-1] + (mark_items or [])
+                stacks[-1] += [_evaluate(opcode, argument, operands) for _ in opcode.stack_after]
+        prefix = "".join(islice(_iter_tokens(stacks[0][0], MAX_DEPTH), MAX_TOKENS))
     except (ValueError, LookupError, OverflowError, struct.error):
         return f"{len(data):,} bytes that this page cannot describe"
-    return f"{len(data):,} bytes that begin with {start}…"
+    return f"{len(data):,} bytes that begin with {prefix}…"
 
 
-def _result(code: pickletools.OpcodeInfo, argument: object, operands: list[_Value]) -> _Value:
+def _evaluate(opcode: pickletools.OpcodeInfo, argument: object, operands: list[_Value]) -> _Value:
     """Return what an instruction puts on the stack."""
-    kind = code.stack_after[0].name
-    if code.name in _FILLING:
+    kind = opcode.stack_after[0].name
+    if opcode.name in _MUTATING_OPCODES:
         operands[0].items += operands[1:]
-        operands[0].has_keys |= code.name.startswith("SETITEM")
+        operands[0].has_keys |= opcode.name.startswith("SETITEM")
         return operands[0]
     if kind in _BRACKETS:
         return _Value("", _BRACKETS[kind], operands)
-    if code.name == "STACK_GLOBAL":
-        return _Value(".".join(one.text.strip("'") for one in operands)[:MAX_CHARS])
-    if code.name in ("REDUCE", "NEWOBJ", "NEWOBJ_EX"):
-        return _numpy_number(*operands[:2]) or _Value(
+    if opcode.name == "STACK_GLOBAL":
+        return _Value(".".join(operand.text.strip("'") for operand in operands)[:MAX_CHARS])
+    if opcode.name in ("REDUCE", "NEWOBJ", "NEWOBJ_EX"):
+        return _decode_numpy_scalar(*operands[:2]) or _Value(
             operands[0].text or "object", "()", operands[1].items[:MAX_DEPTH]
         )
     if operands:
         return operands[0]
     if isinstance(argument, bytes | bytearray):
         return _Value(f"<{len(argument):,} bytes>", data=bytes(argument[:8]))
-    text = _CONSTANTS.get(code.name) or repr(argument)
+    text = _CONSTANTS.get(opcode.name) or repr(argument)
     return _Value(text[:MAX_CHARS] + "…" * (len(text) > MAX_CHARS))
 
 
-def _numpy_number(function: _Value, arguments: _Value) -> _Value | None:
+def _decode_numpy_scalar(function: _Value, arguments: _Value) -> _Value | None:
     """Return the number if this call makes one of NumPy, such as the result of ``mean``. It is stored as bytes."""
     if not function.text.endswith("multiarray.scalar"):
         return None
-    dtype, number = arguments.items
+    dtype, payload = arguments.items
     layout = _NUMPY_FORMATS.get(dtype.items[0].text)
-    return _Value(repr(struct.unpack(layout, number.data)[0])) if layout else None
+    return _Value(repr(struct.unpack(layout, payload.data)[0])) if layout else None
 
 
-def _pieces(value: _Value, depth: int) -> Iterator[str]:
+def _iter_tokens(value: _Value, depth: int) -> Iterator[str]:
     """Yield the text of a value. The depth is limited, because a list can contain itself."""
     yield value.text + value.brackets[:1]
     for position, item in enumerate(value.items if depth else [_Value("…")] if value.items else []):
         if position:
             yield ": " if value.has_keys and position % 2 else ", "
-        yield from _pieces(item, depth - 1)
+        yield from _iter_tokens(item, depth - 1)
     yield value.brackets[1:]

@@ -17,7 +17,7 @@ import msgspec
 from raftctl.errors import CliError, attach_filename
 from raftd.base.bounded_read import decode, open_input
 
-COMPRESSION = 6
+GZIP_LEVEL = 6
 """A higher level needs much more time for the history of a large cluster, and saves little."""
 
 MAX_MESSAGE_BYTES = 128 * 1024 * 1024
@@ -38,7 +38,7 @@ async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) 
 
     The file can be read at any time, also if this process is killed: it has all messages that have arrived.
     """
-    with gzip.GzipFile(fileobj=file, mode="wb", compresslevel=COMPRESSION) as compressed:
+    with gzip.GzipFile(fileobj=file, mode="wb", compresslevel=GZIP_LEVEL) as compressed:
         async with aclosing(messages):
             async for message in messages:
                 compressed.write(message)

@@ -25,18 +25,18 @@ from raftctl.base.identifiers import is_job
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.errors import InvalidRequest, RaftdError, Unavailable
 from raftctl.client.models import Accepted, Affected, TaskState
-from raftctl.dashboard.access import Access
+from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.standalone import STATIC_DIR
 from raftctl.dashboard.state import dump_job_row
-from raftctl.dashboard.task_lists import Data, Filter, TaskLists, read_filter
+from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources
 from raftd.base.bounded_read import decode
 
 ELIGIBILITIES = ("ready", "cordoned", "draining")
-LONGEST_BODY_BYTES = 1024 * 1024
-LONGEST_RESULT_BYTES = 32 * 1024 * 1024
+MAX_BODY_BYTES = 1024 * 1024
+MAX_RESULT_BYTES = 32 * 1024 * 1024
 
 NodeAction = Callable[[str], Awaitable[None]]
 """Does something to the node with this name."""
@@ -67,9 +67,9 @@ class Dashboard:
         self._command_prefix = command_prefix
         self._qualify = hint_qualifier.get()  # request handlers may not inherit this context
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
-        self._lists = TaskLists(client, self.feed.reads)
+        self._queries = TaskQueries(client, self.feed.reads)
 
-    def create_app(self, port: int, token: str, url: str = "") -> Access:
+    def create_app(self, port: int, token: str, url: str = "") -> AccessMiddleware:
         """Return the application for a server. `Access` explains the arguments."""
         # Without a base, an address that lacks its last slash would look for the files one level higher.
         base = f'<base href="{urlsplit(url).path}/">'
@@ -78,50 +78,52 @@ class Dashboard:
             Route("/", lambda _: HTMLResponse(index)),
             Mount("/page", StaticFiles(directory=STATIC_DIR)),
             Route("/command-prefix", lambda _: JSONResponse(self._command_prefix)),
-            Route("/messages", self._messages),
-            Route("/tasks", partial(_search, self._lists.rows)),
-            Route("/failures", partial(_search, self._lists.failures)),
-            Route("/selection", partial(_search, self._lists.selection)),
-            Route("/jobs/{id}", self._job),
-            Route("/tasks/{id}", self._task),
-            Route("/tasks/{id}/output", self._output),
-            Route("/tasks/{id}/result", self._result),
-            Route("/nodes/{name}", self._node),
-            Route("/cancel", partial(self._affect, self._client.cancel), methods=["POST"]),
-            Route("/pause", partial(self._affect, self._client.pause), methods=["POST"]),
-            Route("/resume", partial(self._affect, self._client.resume), methods=["POST"]),
+            Route("/messages", self._stream_messages),
+            Route("/tasks", partial(_search, self._queries.list_rows)),
+            Route("/failures", partial(_search, self._queries.list_failures)),
+            Route("/selection", partial(_search, self._queries.select_all)),
+            Route("/jobs/{id}", self._get_job),
+            Route("/tasks/{id}", self._get_task),
+            Route("/tasks/{id}/output", self._stream_output),
+            Route("/tasks/{id}/result", self._get_result),
+            Route("/nodes/{name}", self._get_node),
+            Route("/cancel", partial(self._apply, self._client.cancel), methods=["POST"]),
+            Route("/pause", partial(self._apply, self._client.pause), methods=["POST"]),
+            Route("/resume", partial(self._apply, self._client.resume), methods=["POST"]),
             Route("/retry", self._retry, methods=["POST"]),
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
-        on_error = partial(_refused, self._qualify)
-        return Access(Starlette(routes=routes, exception_handlers={RaftdError: on_error}), port, token, url)
+        on_error = partial(_handle_error, self._qualify)
+        return AccessMiddleware(
+            Starlette(routes=routes, exception_handlers={RaftdError: on_error}), port, token, url
+        )
 
-    async def _messages(self, _: Request) -> Response:
+    async def _stream_messages(self, _: Request) -> Response:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
 
-    async def _task(self, request: Request) -> Response:
+    async def _get_task(self, request: Request) -> Response:
         """Return one task, and why it waits if it has not ended."""
         task = await self._client.task(request.path_params["id"])
-        waits = None if task.state.terminal else await self._client.explain(task.task_id)
-        words = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
+        explanation = None if task.state.terminal else await self._client.explain(task.task_id)
+        argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
         return JSONResponse(
             {
                 **data.dump_task(task),
-                "waits": waits and self._qualify(waits.summary),
-                "command": shlex.join(words),
+                "waits": explanation and self._qualify(explanation.summary),
+                "command": shlex.join(argv),
                 "resources": task.needs and resources.format_requests(task.needs),
             }
         )
 
-    async def _job(self, request: Request) -> Response:
+    async def _get_job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
         return JSONResponse(dump_job_row(job))
 
-    async def _output(self, request: Request) -> Response:
+    async def _stream_output(self, request: Request) -> Response:
         """Return what a task has written, and continue until it ends."""
-        return StreamingResponse(self._chunks(request.path_params["id"]), media_type="text/plain")
+        return StreamingResponse(self._iter_output(request.path_params["id"]), media_type="text/plain")
 
-    async def _chunks(self, task_id: str) -> AsyncGenerator[bytes, None]:
+    async def _iter_output(self, task_id: str) -> AsyncGenerator[bytes, None]:
         try:
             async with aclosing(self._client.logs(task_id, follow=True)) as chunks:
                 async for chunk in chunks:
@@ -129,12 +131,12 @@ class Dashboard:
         except RaftdError as error:  # the response has begun, so its status cannot say this any more
             yield f"\n[the rest cannot be read: {error.message}]\n".encode()
 
-    async def _result(self, request: Request) -> Response:
+    async def _get_result(self, request: Request) -> Response:
         task = await self._client.task(request.path_params["id"])
         if task.state is not TaskState.SUCCEEDED:
             raise InvalidRequest(f"{task.task_id} has no result: it is {task.state}")
         blob = task.result.blob if task.result is not None else None
-        if blob is not None and blob.size_bytes > LONGEST_RESULT_BYTES:
+        if blob is not None and blob.size_bytes > MAX_RESULT_BYTES:
             raise InvalidRequest(
                 f"the result has {blob.size_bytes:,} bytes, which is too much for this page",
                 f"raftctl result {task.task_id} -o FILE",
@@ -144,12 +146,12 @@ class Dashboard:
             result = (await asyncio.to_thread(describe, result)).encode()
         return Response(result, media_type="application/octet-stream")
 
-    async def _node(self, request: Request) -> Response:
+    async def _get_node(self, request: Request) -> Response:
         return JSONResponse(data.dump(await self._client.admin.node_info(request.path_params["name"])))
 
-    async def _affect(self, change: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
+    async def _apply(self, operation: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
         """Cancel, pause or resume the tasks and jobs in the body, a list of ids."""
-        replies = await change(*await _ids(request))
+        replies = await operation(*await _read_ids(request))
         for reply in replies:
             if reply.error is not None:
                 raise reply.error
@@ -161,27 +163,27 @@ class Dashboard:
         If the cluster refuses some of them, continue with the others, and then report the first refusal. Otherwise the
         user would repeat the request, and the tasks before the refused one would run twice.
         """
-        refusals: list[RaftdError] = []
-        new: list[Accepted] = []
-        for one in await _ids(request):
+        errors: list[RaftdError] = []
+        retries: list[Accepted] = []
+        for target in await _read_ids(request):
             try:
-                new.append(await self._client.retry(one, failed_only=is_job(one)))
+                retries.append(await self._client.retry(target, failed_only=is_job(target)))
             except RaftdError as error:
-                refusals.append(error)
+                errors.append(error)
                 if isinstance(error, Unavailable):
                     break  # the next ones would fail too, each after a timeout
-        if refusals and new:
-            raise InvalidRequest(f"only {len(new):,} were submitted again: {refusals[0].message}")
-        if refusals:
-            raise refusals[0]
+        if errors and retries:
+            raise InvalidRequest(f"only {len(retries):,} were submitted again: {errors[0].message}")
+        if errors:
+            raise errors[0]
         return JSONResponse(
             [
                 {
-                    "id": one.job_id or one.task_id,
-                    "revived": len(one.revived),
-                    "note": self._qualify(one.note),
+                    "id": target.job_id or target.task_id,
+                    "revived": len(target.revived),
+                    "note": self._qualify(target.note),
                 }
-                for one in new
+                for target in retries
             ]
         )
 
@@ -196,36 +198,36 @@ class Dashboard:
         return JSONResponse({})
 
 
-async def _search(find: Callable[[Filter], Coroutine[Any, Any, Data]], request: Request) -> Response:
+async def _search(query: Callable[[TaskFilter], Coroutine[Any, Any, Data]], request: Request) -> Response:
     """Answer a question about many tasks. Stop if the page has given up: it asks again when the user types."""
 
-    async def until_closed() -> None:
+    async def wait_for_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
             continue
 
-    finding = asyncio.create_task(find(read_filter(request.query_params)))
-    closed = asyncio.create_task(until_closed())
+    search = asyncio.create_task(query(parse_filter(request.query_params)))
+    disconnect = asyncio.create_task(wait_for_disconnect())
     try:
-        await asyncio.wait((finding, closed), return_when=asyncio.FIRST_COMPLETED)
-        return JSONResponse(finding.result()) if finding.done() else Response()
+        await asyncio.wait((search, disconnect), return_when=asyncio.FIRST_COMPLETED)
+        return JSONResponse(search.result()) if search.done() else Response()
     finally:
-        finding.cancel()
-        closed.cancel()
+        search.cancel()
+        disconnect.cancel()
 
 
-async def _ids(request: Request) -> list[str]:
+async def _read_ids(request: Request) -> list[str]:
     body = bytearray()
     try:
-        async for piece in request.stream():
-            body += piece
-            if len(body) > LONGEST_BODY_BYTES:
-                raise ValueError(f"it has more than {LONGEST_BODY_BYTES} bytes")
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > MAX_BODY_BYTES:
+                raise ValueError(f"it has more than {MAX_BODY_BYTES} bytes")
         return decode(bytes(body), list[str])
     except (ValueError, ClientDisconnect) as error:
         raise InvalidRequest(f"the body must be a list of ids, such as t17 and j3: {error}") from None
 
 
-async def _refused(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
+async def _handle_error(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
     """Return the error of a request to the cluster, so that the page can show it."""
     assert isinstance(error, RaftdError)
     return JSONResponse(
@@ -233,14 +235,14 @@ async def _refused(qualify: Callable[[str], str], _: Request, error: Exception) 
     )
 
 
-def create_replay_app(page: str, port: int, token: str) -> Access:
+def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:
     """Return the application for a server that has only one page, which contains a recording.
 
     The token is in the path: a browser sends no header of ours when it opens a page.
     """
     # The page has a stricter policy than this server's other pages. But only a header can forbid frames.
-    response = HTMLResponse(page, headers={"content-security-policy": "frame-ancestors 'none'"})
-    return Access(Starlette(routes=[Route(f"/page/{token}", lambda _: response)]), port, token)
+    response = HTMLResponse(html, headers={"content-security-policy": "frame-ancestors 'none'"})
+    return AccessMiddleware(Starlette(routes=[Route(f"/page/{token}", lambda _: response)]), port, token)
 
 
 class _Server(uvicorn.Server):
@@ -250,7 +252,7 @@ class _Server(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-async def serve(app: ASGIApp, listening: socket.socket) -> None:
+async def serve(app: ASGIApp, listener: socket.socket) -> None:
     """Answer requests until the program is interrupted.
 
     Args:
@@ -259,4 +261,4 @@ async def serve(app: ASGIApp, listening: socket.socket) -> None:
     config = uvicorn.Config(
         app, log_config=None, lifespan="off", timeout_graceful_shutdown=0, proxy_headers=False
     )
-    await _Server(config).serve([listening])
+    await _Server(config).serve([listener])

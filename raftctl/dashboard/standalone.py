@@ -14,7 +14,7 @@ from hashlib import sha256
 from io import BytesIO
 from pathlib import Path
 
-from raftctl.dashboard.recording import COMPRESSION
+from raftctl.dashboard.recording import GZIP_LEVEL
 
 STATIC_DIR = Path(__file__).parent / "page"
 MODULE_OVERRIDES = {"connection.js": "recording.js"}
@@ -22,7 +22,7 @@ MODULE_OVERRIDES = {"connection.js": "recording.js"}
 
 _IMPORT = re.compile(r"^import \{\s*(\w+(?:,\s+\w+)*),?\s*\} from '\./([\w-]+\.js)'$", re.MULTILINE)
 _EXPORT = re.compile(r"^export (?=(?:async )?(?:function\*?|class|const) (\w+))", re.MULTILINE)
-_OTHER = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
+_UNSUPPORTED = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
 
 
 def build_replay_html(messages: Iterable[bytes]) -> str:
@@ -30,16 +30,16 @@ def build_replay_html(messages: Iterable[bytes]) -> str:
     style = (STATIC_DIR / "style.css").read_text(encoding="utf-8")
     script = bundle_modules("main.js")
     policy = (
-        f"default-src 'none'; script-src '{_digest(script)}'; style-src '{_digest(style)}'; img-src blob: data:; "
+        f"default-src 'none'; script-src '{_hash_for_csp(script)}'; style-src '{_hash_for_csp(style)}'; img-src blob: data:; "
         "base-uri 'none'; form-action 'none'"
     )
     # The recording is base64, so it cannot contain the end of its element.
     compressed = BytesIO()
-    with gzip.GzipFile(fileobj=compressed, mode="wb", compresslevel=COMPRESSION) as file:
+    with gzip.GzipFile(fileobj=compressed, mode="wb", compresslevel=GZIP_LEVEL) as file:
         file.writelines(messages)
     recording = b64encode(compressed.getvalue()).decode()
-    page = (STATIC_DIR / "index.html").read_text(encoding="utf-8")
-    for before, after in (
+    html = (STATIC_DIR / "index.html").read_text(encoding="utf-8")
+    for marker, replacement in (
         (
             '<meta charset="utf-8">',
             f'<meta charset="utf-8">\n<meta http-equiv="content-security-policy" content="{policy}">',
@@ -48,12 +48,12 @@ def build_replay_html(messages: Iterable[bytes]) -> str:
         ('<script type="module" src="page/main.js"></script>', f'<script type="module">{script}</script>'),
         ("</html>", f'<script type="text/plain" id="recording">{recording}</script>\n</html>'),
     ):
-        assert page.count(before) == 1, f"index.html must contain this once: {before}"
-        page = page.replace(before, after)
-    return page
+        assert html.count(marker) == 1, f"index.html must contain this once: {marker}"
+        html = html.replace(marker, replacement)
+    return html
 
 
-def _digest(text: str) -> str:
+def _hash_for_csp(text: str) -> str:
     """Return the hash with which a Content-Security-Policy allows the text of an element."""
     return f"sha256-{b64encode(sha256(text.encode()).digest()).decode()}"
 
@@ -69,14 +69,14 @@ def bundle_modules(name: str) -> str:
     def add(name: str) -> None:
         seen.add(name)
         code = (STATIC_DIR / MODULE_OVERRIDES.get(name, name)).read_text(encoding="utf-8")
-        for imported in _IMPORT.finditer(code):
-            if imported[2] not in seen:
-                add(imported[2])
-        exported = ", ".join(_EXPORT.findall(code))
+        for match in _IMPORT.finditer(code):
+            if match[2] not in seen:
+                add(match[2])
+        exports = ", ".join(_EXPORT.findall(code))
         code = _EXPORT.sub("", _IMPORT.sub(r"const { \1 } = modules['\2']", code))
-        if other := _OTHER.search(code):
-            raise ValueError(f"{name}: write this like the other imports and exports: {other[0]}")
-        functions.append(f"modules['{name}'] = (() => {{\n{code}\nreturn {{ {exported} }}\n}})()\n")
+        if statement := _UNSUPPORTED.search(code):
+            raise ValueError(f"{name}: write this like the other imports and exports: {statement[0]}")
+        functions.append(f"modules['{name}'] = (() => {{\n{code}\nreturn {{ {exports} }}\n}})()\n")
 
     add(name)
     return "const modules = {}\n" + "".join(functions)

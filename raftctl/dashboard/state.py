@@ -12,7 +12,7 @@ from raftctl.views import resources
 Data = dict[str, Any]
 
 
-def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], me: WhoAmI) -> Data:
+def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], identity: WhoAmI) -> Data:
     """Return the state of the cluster.
 
     Args:
@@ -22,7 +22,7 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], m
     """
     leader = status.leader if status.leader not in absent else None
     return {
-        "me": {"role": me.role, "owner": me.owner},
+        "me": {"role": identity.role, "owner": identity.owner},
         "leader": leader,
         "term": status.term,
         "log_entries": status.commit_index,
@@ -32,24 +32,24 @@ def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], m
         "succeeded": status.succeeded,
         "failed": status.failed,
         "cancelled": status.cancelled,
-        "free": _free(status, [row for row in status.nodes if _takes_tasks(row, absent)]),
-        "nodes": [_node(status, row, absent) for row in status.nodes if not row.is_removed],
+        "free": _dump_free(status, [row for row in status.nodes if _is_schedulable(row, absent)]),
+        "nodes": [_dump_node(status, row, absent) for row in status.nodes if not row.is_removed],
         "jobs": [dump_job_row(job) for job in jobs],
         "waiting": [{"task": parse_id(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
-def _takes_tasks(row: NodeRow, absent: Mapping[str, str]) -> bool:
+def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
     return (absent.get(row.name, row.health), row.eligibility) == ("up", "ready") and row.slots > 0
 
 
-def _free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
+def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
     """Return the free memory and GPUs of these nodes as names and texts, if tasks ask for them."""
     memory, gpus = resources.format_free(rows)
     return [("memory", memory)] * status.needs_memory + [("GPUs", gpus)] * status.needs_gpus
 
 
-def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
+def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
     return {
         "name": row.name,
         "role": row.role,
@@ -57,7 +57,7 @@ def _node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
         "eligibility": row.eligibility,
         "slots": row.slots,
         "slots_free": row.slots_free,
-        "free": _free(status, [row]),
+        "free": _dump_free(status, [row]),
     }
 
 

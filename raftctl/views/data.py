@@ -38,10 +38,10 @@ from raftctl.views.occupancy import classify_nodes
 
 Data = dict[str, Any]
 
-_MOMENTS = ("not_before_ms", "drain_deadline_ms")
+_TIMESTAMP_FIELDS = ("not_before_ms", "drain_deadline_ms")
 """Fields that contain a date, like those whose names end in ``_at_ms``. All other ``_ms`` fields are durations."""
 
-_AS_IT_IS = (str, int, bool, float, type(None))
+_JSON_SCALARS = (str, int, bool, float, type(None))
 
 
 @singledispatch
@@ -66,46 +66,46 @@ def dump_fields(value: Any, **keys: str) -> Data:
     Args:
         keys: other keys for some fields; an empty one leaves the field out.
     """
-    found: Data = {}
-    for name, default_key, is_moment in _fields(value.__class__):
+    result: Data = {}
+    for name, default_key, is_timestamp in _inspect_fields(value.__class__):
         if key := keys.get(name, default_key):
             item = getattr(value, name)
-            if is_moment:
-                found[key] = format_iso(item)
+            if is_timestamp:
+                result[key] = format_iso(item)
             else:
-                found[key] = item if type(item) in _AS_IT_IS else dump(item)
-    return found
+                result[key] = item if type(item) in _JSON_SCALARS else dump(item)
+    return result
 
 
 @cache
-def _fields(kind: type[Any]) -> list[tuple[str, str, bool]]:
+def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
     """Return for each field of a dataclass or struct its name, its key, and whether it is a date."""
-    found = []
-    for name in kind.__struct_fields__ if issubclass(kind, msgspec.Struct) else kind.__dataclass_fields__:
-        is_moment = name.endswith("_at_ms") or name in _MOMENTS
-        found.append((name, name.removesuffix("_ms") if is_moment else name, is_moment))
-    return found
+    fields = []
+    for name in cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else cls.__dataclass_fields__:
+        is_timestamp = name.endswith("_at_ms") or name in _TIMESTAMP_FIELDS
+        fields.append((name, name.removesuffix("_ms") if is_timestamp else name, is_timestamp))
+    return fields
 
 
 # --- tasks and jobs --------------------------------------------------------------------------------------------------
 
 
 @dump.register
-def dump_task(found: Task) -> Data:
+def dump_task(task: Task) -> Data:
     """Return a task with its attempts."""
     return {
-        **dump_fields(found, waiting_for="after", read="", surroundings_digest=""),
-        "name": found.name or None,
-        "values": {value.name or "{}": value.text for value in found.values} or None,
-        "stdout": found.stdout or None,
-        "stderr": found.stderr or None,
-        "cron": found.cron or None,
-        "zone": found.zone or None,
-        "reason": found.reason or None,
-        "run_timeout_ms": found.run_timeout_ms or None,
-        "queue_timeout_ms": found.queue_timeout_ms or None,
-        "grace_ms": found.grace_ms or None,
-        "stale": found.read.stale if found.read is not None else None,
+        **dump_fields(task, waiting_for="after", read="", surroundings_digest=""),
+        "name": task.name or None,
+        "values": {value.name or "{}": value.text for value in task.values} or None,
+        "stdout": task.stdout or None,
+        "stderr": task.stderr or None,
+        "cron": task.cron or None,
+        "zone": task.zone or None,
+        "reason": task.reason or None,
+        "run_timeout_ms": task.run_timeout_ms or None,
+        "queue_timeout_ms": task.queue_timeout_ms or None,
+        "grace_ms": task.grace_ms or None,
+        "stale": task.read.stale if task.read is not None else None,
     }
 
 
@@ -116,113 +116,115 @@ CSV_COLUMNS = (
 """The columns of ``-o csv``, before those of the values. Facts about an attempt are those of the last one."""
 
 
-def dump_csv_row(found: Task) -> Data:
+def dump_csv_row(task: Task) -> Data:
     """Return the `COLUMNS` of a task, and its values. A value with the name of such a column is in braces."""
-    last = found.last_attempt
-    facts = {} if last is None else dump_fields(last) | (dump_fields(last.usage) if last.usage else {})
-    if last is not None and last.started_at_ms is not None and last.ended_at_ms is not None:
-        facts["run_time_ms"] = last.ended_at_ms - last.started_at_ms
-    facts |= dump_task(found) | {"args": shlex.join(found.args)}
-    values = {
-        f"{{{one.name}}}" if one.name in ("", *CSV_COLUMNS) else one.name: one.text for one in found.values
-    }
-    return {name: facts.get(name) for name in CSV_COLUMNS} | values
+    attempt = task.last_attempt
+    fields = (
+        {}
+        if attempt is None
+        else dump_fields(attempt) | (dump_fields(attempt.usage) if attempt.usage else {})
+    )
+    if attempt is not None and attempt.started_at_ms is not None and attempt.ended_at_ms is not None:
+        fields["run_time_ms"] = attempt.ended_at_ms - attempt.started_at_ms
+    fields |= dump_task(task) | {"args": shlex.join(task.args)}
+    values = {f"{{{v.name}}}" if v.name in ("", *CSV_COLUMNS) else v.name: v.text for v in task.values}
+    return {name: fields.get(name) for name in CSV_COLUMNS} | values
 
 
 @dump.register
-def dump_result(found: TaskResult | None) -> Data | None:
+def dump_result(result: TaskResult | None) -> Data | None:
     """Return a result as the name of its blob or by value: ``text`` if the bytes are UTF-8, else ``base64``."""
-    if found is None:
+    if result is None:
         return None
-    if found.blob is not None:
-        return dump_fields(found.blob, mode="", modified_ns="")
-    inline = found.inline or b""
+    if result.blob is not None:
+        return dump_fields(result.blob, mode="", modified_ns="")
+    inline = result.inline or b""
     try:
         return {"text": inline.decode("utf-8"), "size_bytes": len(inline)}
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(inline).decode("ascii"), "size_bytes": len(inline)}
 
 
-def dump_blob(found: BlobStat) -> Data:
+def dump_blob(stat: BlobStat) -> Data:
     """Return a blob with its names and the nodes that have it."""
     return {
-        **dump_fields(found.blob, mode="", modified_ns=""),
-        **dump_fields(found, blob="", local=""),
-        "lost": not found.holders,
+        **dump_fields(stat.blob, mode="", modified_ns=""),
+        **dump_fields(stat, blob="", local=""),
+        "lost": not stat.holders,
     }
 
 
-def dump_job(found: Job) -> Data:
+def dump_job(job: Job) -> Data:
     """Return a job with the number of its tasks in each state."""
     return {
-        **dump_fields(found, first_task_id="", args="", evicted_count="", read=""),
-        "name": found.name or None,
-        "kind": found.kind or None,
-        "max_failures": found.max_failures or None,
-        "max_running": found.max_running or None,
-        "task_ids": list(found.task_ids),
+        **dump_fields(job, first_task_id="", args="", evicted_count="", read=""),
+        "name": job.name or None,
+        "kind": job.kind or None,
+        "max_failures": job.max_failures or None,
+        "max_running": job.max_running or None,
+        "task_ids": list(job.task_ids),
     }
 
 
-def dump_failures(found: FailureGroup) -> Data:
+def dump_failures(group: FailureGroup) -> Data:
     """Return a group of failed tasks with the same reason."""
     return {
-        "reason": found.reason or None,
-        "count": len(found.tasks),
-        "task_ids": [task.task_id for task in found.tasks],
-        "titles": [task.title for task in found.tasks],
+        "reason": group.reason or None,
+        "count": len(group.tasks),
+        "task_ids": [task.task_id for task in group.tasks],
+        "titles": [task.title for task in group.tasks],
     }
 
 
-def dump_accepted(found: Accepted) -> Data:
+def dump_accepted(accepted: Accepted) -> Data:
     """Return the id of the submitted task, or the id of the submitted job and the ids of its tasks."""
-    unused = {"task_id": ""} if found.job_id else {"job_id": "", "task_ids": ""}
-    return dump_fields(found, **unused, revived="", note="")
+    omitted = {"task_id": ""} if accepted.job_id else {"job_id": "", "task_ids": ""}
+    return dump_fields(accepted, **omitted, revived="", note="")
 
 
-def dump_affected(found: Affected, count: str) -> Data:
+def dump_affected(reply: Affected, count_key: str) -> Data:
     """Return what a command did to a task or job. `count` is the key for the number of affected tasks."""
     return {
-        **dump_fields(found, count=count, error=""),
-        "state": None if found.state is TaskState.UNKNOWN else str(found.state),
-        "error": None if found.error is None else str(found.error),
+        **dump_fields(reply, count=count_key, error=""),
+        "state": None if reply.state is TaskState.UNKNOWN else str(reply.state),
+        "error": None if reply.error is None else str(reply.error),
     }
 
 
-def dump_change(found: Change) -> Data:
+def dump_change(change: Change) -> Data:
     """Return a change of the cluster's state, with a few fields of its task."""
-    last = found.task.last_attempt if found.task is not None else None
+    attempt = change.task.last_attempt if change.task is not None else None
     return {
-        "index": found.index,
-        "at": format_iso(found.time_ms),
-        "change": found.change,
-        "task_id": found.task.task_id if found.task is not None else None,
-        "task": found.task.title if found.task is not None else None,
-        "state": str(found.task.state) if found.task is not None else None,
-        "attempt": last.number if last is not None else None,
-        "fencing_token": str(last.fencing_token) if last is not None else None,
-        "node": found.node or (last.node if last is not None else None),
-        "message": found.message or None,
-        "by": found.by or None,
+        "index": change.index,
+        "at": format_iso(change.time_ms),
+        "change": change.change,
+        "task_id": change.task.task_id if change.task is not None else None,
+        "task": change.task.title if change.task is not None else None,
+        "state": str(change.task.state) if change.task is not None else None,
+        "attempt": attempt.number if attempt is not None else None,
+        "fencing_token": str(attempt.fencing_token) if attempt is not None else None,
+        "node": change.node or (attempt.node if attempt is not None else None),
+        "message": change.message or None,
+        "by": change.by or None,
     }
 
 
-def dump_raft_event(found: RaftEvent) -> Data:
+def dump_raft_event(event: RaftEvent) -> Data:
     """Return a Raft event with the keys of a change. It has no index, because it is not in the log."""
     return {
         "index": None,
-        **dump_fields(found, event="change", index="entry", at_ms=""),
-        "at": format_iso(found.at_ms),
+        **dump_fields(event, event="change", index="entry", at_ms=""),
+        "at": format_iso(event.at_ms),
     }
 
 
-def dump_explanation(found: Explanation) -> Data:
+def dump_explanation(explanation: Explanation) -> Data:
     """Return the explanation of a task's state."""
     return {
-        "task_id": found.task.task_id,
-        "state": str(found.task.state),
-        **dump_fields(found, task="", ahead_count="ahead", read=""),
-        "stale": found.read.stale,
+        "task_id": explanation.task.task_id,
+        "state": str(explanation.task.state),
+        **dump_fields(explanation, task="", ahead_count="ahead", read=""),
+        "stale": explanation.read.stale,
     }
 
 
@@ -232,16 +234,16 @@ def dump_explanation(found: Explanation) -> Data:
 def dump_status(view: ClusterView, cluster: str) -> Data:
     """Return the whole state of the cluster."""
 
-    found, nodes = view.status, classify_nodes(view)
-    away = {row.node.name for row in nodes.away}
+    status, occupancy = view.status, classify_nodes(view)
+    away = {row.node.name for row in occupancy.away}
     return {
-        "cluster": cluster or found.cluster_id,
-        **dump_fields(found, read=""),
-        "applied_index": found.read.applied_index,
-        "answered_by": found.read.answered_by,
+        "cluster": cluster or status.cluster_id,
+        **dump_fields(status, read=""),
+        "applied_index": status.read.applied_index,
+        "answered_by": status.read.answered_by,
         "stale": view.stale,
-        "executing": [{**dump_fields(row), "away": row.node in away} for row in found.executing],
-        "free_nodes": [dump_fields(row) for row in nodes.free],
+        "executing": [{**dump_fields(row), "away": row.node in away} for row in status.executing],
+        "free_nodes": [dump_fields(row) for row in occupancy.free],
         "away": [
             {
                 "node": row.node.name,
@@ -249,10 +251,10 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
                 "task_ids": list(row.task_ids),
                 "lease_left_ms": row.node.lease_left_ms,
             }
-            for row in nodes.away
+            for row in occupancy.away
         ],
         "cuts": [{"from": sender, "to": receiver} for sender, receiver in view.cuts],
-        "nodes": [dump_node(row, answers=row.name in view.infos) for row in found.nodes],
+        "nodes": [dump_node(row, answers=row.name in view.infos) for row in status.nodes],
     }
 
 
@@ -262,17 +264,17 @@ def dump_node(row: NodeRow, *, answers: bool) -> Data:
 
 
 @dump.register
-def dump_node_info(found: NodeInfo) -> Data:
+def dump_node_info(info: NodeInfo) -> Data:
     """Return what a node says about itself."""
-    return {**dump_fields(found, name="id", role="raft_role"), "late_ms": round(found.late_ms, 1)}
+    return {**dump_fields(info, name="id", role="raft_role"), "late_ms": round(info.late_ms, 1)}
 
 
 @dump.register
-def _named(found: PeerProgress | Member) -> Data:
-    return dump_fields(found, name="id")
+def _dump_peer(peer: PeerProgress | Member) -> Data:
+    return dump_fields(peer, name="id")
 
 
-def dump_raft(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str) -> Data:
+def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster: str) -> Data:
     """Return the state of Raft on every node, and the names of those that did not answer."""
     leader = find_leader(infos.values())
     return {
@@ -280,26 +282,26 @@ def dump_raft(infos: Mapping[str, NodeInfo], silent: Iterable[str], cluster: str
         "leader": leader.name if leader is not None else None,
         "term": max((info.term for info in infos.values()), default=0),
         "nodes": [dump_node_info(infos[name]) for name in sorted(infos)],
-        "silent": sorted(silent),
+        "silent": sorted(unreachable),
     }
 
 
-def dump_membership(found: Membership, cluster: str) -> Data:
+def dump_membership(membership: Membership, cluster: str) -> Data:
     """Return the members of the cluster. If another node than the leader answered, `stale` is true."""
     return {
         "cluster": cluster,
-        "leader": found.answered_by if found.leads else None,
-        "stale": not found.leads,
-        **dump_fields(found, leads=""),
-        "members": [{**dump_fields(member, name="id"), "role": member.role} for member in found.members],
+        "leader": membership.answered_by if membership.leads else None,
+        "stale": not membership.leads,
+        **dump_fields(membership, leads=""),
+        "members": [{**dump_fields(member, name="id"), "role": member.role} for member in membership.members],
     }
 
 
-def dump_setting(found: Setting) -> Data:
+def dump_setting(setting: Setting) -> Data:
     """Return a setting of the cluster with its value, its default and its limits."""
-    return dump_fields(found, default_value="default")
+    return dump_fields(setting, default_value="default")
 
 
-def dump_snapshot(found: SnapshotTaken, cluster: str) -> Data:
+def dump_snapshot(snapshot: SnapshotTaken, cluster: str) -> Data:
     """Return which entries a new snapshot covers, and where the log begins now."""
-    return {"cluster": cluster, **dump_fields(found)}
+    return {"cluster": cluster, **dump_fields(snapshot)}

@@ -13,10 +13,10 @@ from raftctl.base.record import Record
 from raftctl.client.models import Task
 from raftd.scheduler.state.resources import parse_memory_mib
 
-_APART = r"\s'\"`()\[\]{}<>,:;="  # the characters that separate words
-_DATA = (
-    rf"(?<!exit status )(?<![^{_APART}])"
-    rf"([^{_APART}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_APART}]))[^{_APART}]*)"  # not zlib.error, which is a class
+_DELIMITERS = r"\s'\"`()\[\]{}<>,:;="  # the characters that separate words
+_VARIABLE_TOKEN = (
+    rf"(?<!exit status )(?<![^{_DELIMITERS}])"
+    rf"([^{_DELIMITERS}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_DELIMITERS}]))[^{_DELIMITERS}]*)"  # not zlib.error, which is a class
 )
 
 
@@ -48,22 +48,24 @@ def shorten_reason(reason: str) -> str:
 
 def suggest_mem_flag(tasks: Iterable[Task]) -> str:
     """Return `` --mem 160M`` with the largest size that the reasons of these tasks advise; empty if none does."""
-    advice = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
-    sizes = [size for task in tasks for size in re.findall(advice, task.reason)]
+    pattern = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
+    sizes = [size for task in tasks for size in re.findall(pattern, task.reason)]
     return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
 
 
 def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:
     """Group tasks whose reasons are alike. The largest group comes first."""
-    words: dict[tuple[str, ...], list[str]] = {}
+    templates: dict[tuple[str, ...], list[str]] = {}
     members: dict[tuple[str, ...], list[Task]] = {}
     for task in tasks:
-        found = re.split(_DATA, shorten_reason(task.reason))  # the words that may differ have odd positions
-        shape = tuple(found[::2])
-        members.setdefault(shape, []).append(task)
-        common = words.setdefault(shape, found)
-        for position in range(1, len(found), 2):
-            if found[position] != common[position]:
-                common[position] = "…"
-    groups = [FailureGroup("".join(words[shape]), tuple(found)) for shape, found in members.items()]
-    return sorted(groups, key=lambda one: -len(one.tasks))
+        parts = re.split(
+            _VARIABLE_TOKEN, shorten_reason(task.reason)
+        )  # the words that may differ have odd positions
+        key = tuple(parts[::2])
+        members.setdefault(key, []).append(task)
+        template = templates.setdefault(key, parts)
+        for position in range(1, len(parts), 2):
+            if parts[position] != template[position]:
+                template[position] = "…"
+    groups = [FailureGroup("".join(templates[key]), tuple(parts)) for key, parts in members.items()]
+    return sorted(groups, key=lambda group: -len(group.tasks))

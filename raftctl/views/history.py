@@ -18,12 +18,12 @@ from raftctl.views.occupancy import find_unhealthy
 from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
 
 RETENTION_S = 120
-KEPT_LINES = 200
+MAX_LINES = 200
 PIN_MS = 8_000
 """For this long, a line of *Log* is not replaced by lines of a lower rank."""
-VALID_S = 4
+STATUS_TTL_S = 4
 """A status counts for this long if no other follows. After that, the lanes have a gap."""
-USUAL, FAILURE, CLUSTER, ELECTION = range(4)
+ROUTINE, FAILURE, CLUSTER, ELECTION = range(4)
 
 
 class LogLine(NamedTuple):
@@ -39,7 +39,7 @@ class LogLine(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Second:
+class _Bucket:
     """One second of all lanes.
 
     Attributes:
@@ -48,7 +48,7 @@ class _Second:
     """
 
     busy: dict[str, int | None] = field(default_factory=dict)
-    ended: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    slot_seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
     failed: set[str] = field(default_factory=set)
     line_count: int = 0
 
@@ -57,106 +57,107 @@ class History:
     """The memory of the live screen. All times are milliseconds of one clock.
 
     Attributes:
-        well_at_ms: when each node was last seen without trouble.
-        led_at_ms: when a leader last answered, or else the time of the first status.
+        healthy_at_ms: when each node was last seen without trouble.
+        leader_seen_ms: when a leader last answered, or else the time of the first status.
         widths: the largest width that each column of each table has had, so that columns do not move back and forth.
     """
 
     def __init__(self) -> None:
-        self.well_at_ms: dict[str, int] = {}
-        self.led_at_ms = 0
+        self.healthy_at_ms: dict[str, int] = {}
+        self.leader_seen_ms = 0
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
-        self._seconds: dict[int, _Second] = defaultdict(_Second)
-        self._lines: dict[int, deque[LogLine]] = defaultdict(lambda: deque(maxlen=KEPT_LINES))
-        self._numbers = count()
+        self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
+        self._lines: dict[int, deque[LogLine]] = defaultdict(lambda: deque(maxlen=MAX_LINES))
+        self._sequence = count()
         self._term = 0
 
     def record_view(self, view: ClusterView, now: int) -> None:
         """Remember how busy the nodes are, and who has won an election."""
-        found, gone = view.status, find_unhealthy(view)
-        busy = {node.name: node.slots - node.slots_free for node in found.nodes if view.problem is None}
-        for second in range(now // 1000, now // 1000 + VALID_S):
-            self._seconds[second].busy = {**busy, **dict.fromkeys(gone)}
-        for second in [one for one in self._seconds if one < now // 1000 - RETENTION_S]:
-            del self._seconds[second]
-        self.well_at_ms = {name: at for name, at in self.well_at_ms.items() if name in gone}
-        self.well_at_ms |= {node.name: now for node in found.nodes if node.name not in gone}
-        self.led_at_ms = now if found.leader else self.led_at_ms or now
-        if found.leader and found.term > self._term:
-            vote = (found.term, found.leader)
+        status, unhealthy = view.status, find_unhealthy(view)
+        busy = {node.name: node.slots - node.slots_free for node in status.nodes if view.problem is None}
+        for second in range(now // 1000, now // 1000 + STATUS_TTL_S):
+            self._buckets[second].busy = {**busy, **dict.fromkeys(unhealthy)}
+        for second in [key for key in self._buckets if key < now // 1000 - RETENTION_S]:
+            del self._buckets[second]
+        self.healthy_at_ms = {name: at_ms for name, at_ms in self.healthy_at_ms.items() if name in unhealthy}
+        self.healthy_at_ms |= {node.name: now for node in status.nodes if node.name not in unhealthy}
+        self.leader_seen_ms = now if status.leader else self.leader_seen_ms or now
+        if status.leader and status.term > self._term:
+            vote = (status.term, status.leader)
             voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
-            others = sorted(voters - {found.leader})
-            votes = f", with the vote{'s' * (len(others) > 1)} of {join_names(others, 6)}" if others else ""
-            rank, self._term = ELECTION if self._term else USUAL, found.term
-            self._add(now, rank, "", f"term {found.term}", "yellow", f"{found.leader} leads{votes}")
+            peers = sorted(voters - {status.leader})
+            votes = f", with the vote{'s' * (len(peers) > 1)} of {join_names(peers, 6)}" if peers else ""
+            rank, self._term = ELECTION if self._term else ROUTINE, status.term
+            self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} leads{votes}")
 
     def record_change(self, change: Change, now: int) -> None:
         """Remember a change, if it concerns *Executing* or *Free Nodes*."""
-        task, what, node, index = change.task, change.change, change.node, str(change.index)
-        if what.startswith("node_"):
-            text = f"{node} is {what.removeprefix('node_')}: {change.message}".removesuffix(": ")
-            self._add(now, CLUSTER, index, "Node", "yellow", text)
-        if task is None or not node or (last := task.last_attempt) is None:
+        task, kind, node, index = change.task, change.change, change.node, str(change.index)
+        if kind.startswith("node_"):
+            text = f"{node} is {kind.removeprefix('node_')}: {change.message}".removesuffix(": ")
+            self._log(now, CLUSTER, index, "Node", "yellow", text)
+        if task is None or not node or (attempt := task.last_attempt) is None:
             return
-        where = f"{task.task_id} on {node}"
-        if what == "running":
-            self._add(
+        subject = f"{task.task_id} on {node}"
+        if kind == "running":
+            self._log(
                 now,
-                USUAL,
+                ROUTINE,
                 index,
                 "Occupy",
                 BUSY_COLOUR,
-                where + f", attempt {last.number}" * (last.number > 1),
+                subject + f", attempt {attempt.number}" * (attempt.number > 1),
             )
-        elif what in ("succeeded", "failed", "cancelled", "retrying"):
-            second = self._seconds[now // 1000]
-            failed = last.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
+        elif kind in ("succeeded", "failed", "cancelled", "retrying"):
+            bucket = self._buckets[now // 1000]
+            failed = attempt.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
             if failed:
-                second.failed.add(node)
-            if last.started_at_ms and last.ended_at_ms:
-                second.ended[node] += (
-                    min(max(last.ended_at_ms - last.started_at_ms, 1), 1000) / 1000 * task.slots
+                bucket.failed.add(node)
+            if attempt.started_at_ms and attempt.ended_at_ms:
+                bucket.slot_seconds[node] += (
+                    min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000) / 1000 * task.slots
                 )
-            text = f"{where}: {last.outcome.replace('_', ' ')}: {shorten_reason(last.reason)}".removesuffix(
+            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}".removesuffix(
                 ": "
             )
-            style = "red" if failed else STATE_STYLES.get(last.outcome, "")
-            self._add(now, FAILURE if failed else USUAL, index, "Vacate", style, text)
+            style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
+            self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text)
 
     def record_gap(self, now: int) -> None:
         """Remember that changes are missing."""
-        self._add(
+        self._log(
             now, CLUSTER, "", "Gap", "yellow", "some changes are missing: the cluster no longer keeps them"
         )
 
-    def _add(self, now: int, rank: int, *cells: str) -> None:
-        self._lines[rank].append(LogLine(next(self._numbers), now, rank, *cells))
-        self._seconds[now // 1000].line_count += 1
+    def _log(self, now: int, rank: int, *cells: str) -> None:
+        self._lines[rank].append(LogLine(next(self._sequence), now, rank, *cells))
+        self._buckets[now // 1000].line_count += 1
 
     def select_lines(self, rows: int, now: int) -> tuple[list[LogLine], int]:
         """Return the lines for this many rows, the latest first, and how many lines came in the last second."""
-        lines = [line for ranked in self._lines.values() for line in ranked]
+        lines = [line for queue in self._lines.values() for line in queue]
         # Tasks start right after others have ended, so the latest few lines would hardly ever show a Vacate.
-        pair = {
-            line.label: line for line in self._lines[USUAL] if line.log_index and now - line.at_ms < PIN_MS
+        latest_pair = {
+            line.label: line for line in self._lines[ROUTINE] if line.log_index and now - line.at_ms < PIN_MS
         }.values()
         lines.sort(
-            key=lambda one: (one.rank * (now - one.at_ms < PIN_MS), one in pair, one.number), reverse=True
+            key=lambda line: (line.rank * (now - line.at_ms < PIN_MS), line in latest_pair, line.number),
+            reverse=True,
         )
-        return sorted(lines[:rows], reverse=True), self._seconds.get(now // 1000 - 1, _Second()).line_count
+        return sorted(lines[:rows], reverse=True), self._buckets.get(now // 1000 - 1, _Bucket()).line_count
 
     def render_sparkline(self, name: str, slots: int, seconds: int, now: int) -> Text:
         """Return one character for each of the last seconds. A failure is higher than any work."""
-        lane, unknown = Text(), _Second()
-        for number in range(now // 1000 - seconds + 1, now // 1000 + 1):
-            second = self._seconds.get(number, unknown)
-            if name not in second.busy:
-                lane.append(" ")
-            elif (busy := second.busy[name]) is None:
-                lane.append("·", "red")
-            elif name in second.failed:
-                lane.append("█", "red")
+        sparkline, empty = Text(), _Bucket()
+        for second in range(now // 1000 - seconds + 1, now // 1000 + 1):
+            bucket = self._buckets.get(second, empty)
+            if name not in bucket.busy:
+                sparkline.append(" ")
+            elif (busy := bucket.busy[name]) is None:
+                sparkline.append("·", "red")
+            elif name in bucket.failed:
+                sparkline.append("█", "red")
             else:
-                level = math.ceil(5 * min(max(busy, second.ended.get(name, 0)) / max(slots, 1), 1))
-                lane.append("▁▂▃▄▅▆"[level], BUSY_COLOUR if level else "dim")
-        return lane
+                level = math.ceil(5 * min(max(busy, bucket.slot_seconds.get(name, 0)) / max(slots, 1), 1))
+                sparkline.append("▁▂▃▄▅▆"[level], BUSY_COLOUR if level else "dim")
+        return sparkline

@@ -30,39 +30,39 @@ class Occupancy(Record):
 
 def classify_nodes(view: ClusterView) -> Occupancy:
     """Return the rows of the tables *Executing* and *Free Nodes*, and the nodes that are away."""
-    found = view.status
-    busy = {row.node for row in found.executing}
-    free = {row.node for row in found.free_nodes}
+    status = view.status
+    busy = {row.node for row in status.executing}
+    free = {row.node for row in status.free_nodes}
     away: dict[str, AwayNode] = {}
-    for node in found.nodes:
+    for node in status.nodes:
         if node.is_removed:
             continue
-        gone = _gone(view, node)
-        if gone or node.name not in busy | free:
-            tasks = tuple(dict.fromkeys(row.task_id for row in found.executing if row.node == node.name))
-            reasons = (*gone, *list_warnings(view, node)) or (
+        faults = _diagnose(view, node)
+        if faults or node.name not in busy | free:
+            tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
+            reasons = (*faults, *list_warnings(view, node)) or (
                 "no slots" if node.slots == 0 else "no free slot",
             )
             away[node.name] = AwayNode(node, reasons, tasks)
     return Occupancy(
-        tuple(row for row in found.executing if row.node not in away),
-        tuple(row for row in found.free_nodes if row.node not in away),
+        tuple(row for row in status.executing if row.node not in away),
+        tuple(row for row in status.free_nodes if row.node not in away),
         tuple(away.values()),
     )
 
 
 def find_unhealthy(view: ClusterView) -> dict[str, str]:
     """Return a short word for each node that is down or unreachable, by name: ``down``, ``cut off``, ``lost``."""
-    short = {"cut off from the leader": "cut off", "unregistered": "starting"}
-    found = {}
+    labels = {"cut off from the leader": "cut off", "unregistered": "starting"}
+    states = {}
     for node in view.status.nodes:
-        if not node.is_removed and (reasons := _gone(view, node)):
-            word = next((one for one in reversed(reasons) if one != "does not answer"), "silent")
-            found[node.name] = short.get(word, word)
-    return found
+        if not node.is_removed and (reasons := _diagnose(view, node)):
+            state = next((reason for reason in reversed(reasons) if reason != "does not answer"), "silent")
+            states[node.name] = labels.get(state, state)
+    return states
 
 
-def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
+def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     """Return why a node counts as down or unreachable; empty if it is healthy."""
     if node.health == "stopped":
         return ("stopped",)
@@ -80,13 +80,13 @@ def _gone(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
 def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     """Return the warnings about a healthy node: a full disk, an old version, and so on."""
     info = view.infos.get(node.name)
-    found = []
+    warnings = []
     if info is not None and info.disk_full:
-        found.append(DISK_FULL)
+        warnings.append(DISK_FULL)
     if info is not None and info.old_certificate_ends_ms is not None:
-        found.append("certificate not renewed")
+        warnings.append("certificate not renewed")
     if version := view.old_versions.get(node.name):
-        found.append(f"version {version}")
+        warnings.append(f"version {version}")
     if node.eligibility not in ("ready", ""):
-        found.append(node.eligibility)
-    return tuple(found)
+        warnings.append(node.eligibility)
+    return tuple(warnings)

@@ -19,8 +19,8 @@ _STYLES = {
 
 def render_event(event: RaftEvent) -> Text:
     """Return a line like ``12:00:00.123  n1 votes for n3 in term 5``."""
-    out = Text(f"{format_time(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
-    return out.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
+    line = Text(f"{format_time(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
+    return line.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
 
 
 def render_events(events: Sequence[RaftEvent]) -> Group | str:
@@ -28,14 +28,14 @@ def render_events(events: Sequence[RaftEvent]) -> Group | str:
     return Group(*map(render_event, events)) if events else "the nodes know of no events"
 
 
-def describe_gaps(update: RaftUpdate, shown: Sequence[RaftEvent]) -> Iterator[str]:
+def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[str]:
     """Yield what is missing: the nodes that do not answer, and those whose earlier events are not known.
 
     Args:
         shown: the events that are printed. It does not matter what a node has lost before the first of them.
     """
-    for why in update.silent.values():
-        yield f"note: {why}"
+    for reason in update.silent.values():
+        yield f"note: {reason}"
     for node, since_ms in sorted(update.known_since_ms.items()):
-        if shown and since_ms > shown[0].at_ms:
+        if events and since_ms > events[0].at_ms:
             yield f"note: the events of {node} are known from {format_time(since_ms)} on"

@@ -13,7 +13,7 @@ from raftctl.views import style
 LEGEND = "Numbers are terms; a ? marks an entry that is not committed, as far as this node knows."
 
 
-def render_logs(logs: Sequence[NodeLog], silent: Sequence[str], count: int) -> RenderableType:
+def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int) -> RenderableType:
     """Return a table with a row for each index and a column for each node.
 
     Args:
@@ -21,37 +21,39 @@ def render_logs(logs: Sequence[NodeLog], silent: Sequence[str], count: int) -> R
         silent: the nodes that did not answer.
         count: how many rows to show.
     """
-    rows = {one.node: {entry.index: entry for entry in one.entries} for one in logs}
-    last = max((one.last_index for one in logs), default=0)
-    table = style.make_table("Log", ">INDEX", *(f">{one.node}" for one in logs), "CONTENT")
-    for index in range(max(1, last - count + 1), last + 1):
-        found = {one.node: rows[one.node].get(index) for one in logs}
-        differ = len({entry.term for entry in found.values() if entry is not None}) > 1
-        cells = [_cell(found[one.node], one, index, differ=differ) for one in logs]
+    rows = {log.node: {entry.index: entry for entry in log.entries} for log in logs}
+    last_index = max((log.last_index for log in logs), default=0)
+    table = style.make_table("Log", ">INDEX", *(f">{log.node}" for log in logs), "CONTENT")
+    for index in range(max(1, last_index - count + 1), last_index + 1):
+        entries = {log.node: rows[log.node].get(index) for log in logs}
+        conflict = len({entry.term for entry in entries.values() if entry is not None}) > 1
+        cells = [_render_term(entries[log.node], log, index, conflict=conflict) for log in logs]
         table.add_row(
-            Text(str(index), style="bold red" if differ else ""), *cells, _content(found, differ=differ)
+            Text(str(index), style="bold red" if conflict else ""),
+            *cells,
+            _format_content(entries, conflict=conflict),
         )
     parts: list[RenderableType] = [table, Text(), Text(LEGEND, style="dim")]
-    if silent:
-        parts.append(Text(f"no answer: {', '.join(silent)}", style="red"))
+    if unreachable:
+        parts.append(Text(f"no answer: {', '.join(unreachable)}", style="red"))
     return Group(*parts)
 
 
-def _cell(entry: LogRow | None, log: NodeLog, index: int, *, differ: bool) -> Text:
+def _render_term(entry: LogRow | None, log: NodeLog, index: int, *, conflict: bool) -> Text:
     """Return the term of an entry. A dash means that the log ends before it, and ``...`` that it is not shown."""
     if entry is None:
         return Text("-" if index > log.last_index else "...", style="dim")
     committed = index <= log.commit_index
     text = f"{entry.term}" if committed else f"{entry.term}?"
-    return Text(text, style="bold red" if differ else "" if committed else "yellow")
+    return Text(text, style="bold red" if conflict else "" if committed else "yellow")
 
 
-def _content(found: dict[str, LogRow | None], *, differ: bool) -> str:
+def _format_content(entries: dict[str, LogRow | None], *, conflict: bool) -> str:
     """Return what an index contains. If the nodes have different entries there, name the nodes of each."""
     nodes: dict[tuple[int, str], list[str]] = {}
-    for node, entry in found.items():
+    for node, entry in entries.items():
         if entry is not None:
             nodes.setdefault((entry.term, entry.content), []).append(node)
-    if not differ:
+    if not conflict:
         return next((content for _, content in nodes), "")
     return "; ".join(f"{', '.join(names)}: {content}" for (_, content), names in nodes.items())

@@ -8,11 +8,11 @@ from raftd.scheduler.state.model import WHOLE_GPU
 from raftd.scheduler.state.resources import format_gpus, format_memory
 
 
-def format_requests(found: Needs) -> str:
+def format_requests(needs: Needs) -> str:
     """Return the needs of a task as its options: ``--mem 8G --gpus 1 --limit db=2``."""
-    words = [f"--mem {format_memory(found.memory_mib)}"] if found.memory_mib else []
-    words += [f"--gpus {format_gpus(found.milli_gpus)}"] if found.milli_gpus else []
-    return " ".join([*words, *(f"--limit {name}={most}" for name, most in sorted(found.limits.items()))])
+    flags = [f"--mem {format_memory(needs.memory_mib)}"] if needs.memory_mib else []
+    flags += [f"--gpus {format_gpus(needs.milli_gpus)}"] if needs.milli_gpus else []
+    return " ".join([*flags, *(f"--limit {name}={limit}" for name, limit in sorted(needs.limits.items()))])
 
 
 def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
@@ -24,25 +24,25 @@ def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
 
 def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
     """Return what a task needs and what the largest of these nodes has; empty if one of them is large enough."""
-    wanted = task.needs or Needs()
-    needed = (task.slots, wanted.memory_mib, wanted.milli_gpus / WHOLE_GPU)
+    needs = task.needs or Needs()
+    request = (task.slots, needs.memory_mib, needs.milli_gpus / WHOLE_GPU)
 
-    def sizes(node: NodeRow) -> tuple[float, ...]:
+    def get_capacity(node: NodeRow) -> tuple[float, ...]:
         return node.slots, node.memory_mib, node.gpus
 
-    def parts(node: NodeRow) -> list[float]:
+    def get_coverage(node: NodeRow) -> list[float]:
         """Return which part of each need the node has, the smallest first."""
-        return sorted(has / need for has, need in zip(sizes(node), needed, strict=True) if need)
+        return sorted(size / need for size, need in zip(get_capacity(node), request, strict=True) if need)
 
-    def words(slots: float, memory_mib: float, gpus: float) -> str:
-        found = [pluralize(int(slots), "slot")] if task.slots > 1 else []
-        found += [f"{format_memory(memory_mib)} of memory"] if wanted.memory_mib else []
-        found += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if wanted.milli_gpus else []
-        return " and ".join(found)
+    def describe(slots: float, memory_mib: float, gpus: float) -> str:
+        parts = [pluralize(int(slots), "slot")] if task.slots > 1 else []
+        parts += [f"{format_memory(memory_mib)} of memory"] if needs.memory_mib else []
+        parts += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if needs.milli_gpus else []
+        return " and ".join(parts)
 
     if not any(node.slots for node in nodes):
         return ""
-    largest = max((node for node in nodes if node.slots), key=parts)
-    if parts(largest)[0] >= 1:
+    largest = max((node for node in nodes if node.slots), key=get_coverage)
+    if get_coverage(largest)[0] >= 1:
         return ""
-    return f"it needs {words(*needed)}; the largest node, {largest.name}, has {words(*sizes(largest))}"
+    return f"it needs {describe(*request)}; the largest node, {largest.name}, has {describe(*get_capacity(largest))}"

@@ -56,22 +56,22 @@ _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++
 _BAR_WIDTH = 8
 _UNLIMITED = 1_000_000  # columns
 _GAP = 2  # the blanks between two columns of a table
-_LONG = ("TASK", "REASON", "DESCRIPTION")
+_SHRINKABLE = ("TASK", "REASON", "DESCRIPTION")
 """Columns that are shortened if a table does not fit."""
 _MIN_WIDTHS = {
-    **dict.fromkeys(_LONG, 8),
+    **dict.fromkeys(_SHRINKABLE, 8),
     "ID": len("t12345"),
     "PROGRESS": _BAR_WIDTH + len(" 100%"),
 }
 """The minimum widths of some columns. Every other column is at least as wide as its name."""
 
 
-def render_staleness(read: ReadInfo | None, why: str = "") -> Text | None:
+def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
     """Return a warning for a stale answer, with the reason if it is known; None for a fresh one."""
     if read is None or not read.stale:
         return None
-    where = f"according to {read.answered_by or 'a node'}, index {read.applied_index}"
-    return Text(f"STALE: {why}; {where}" if why else f"STALE: {where}", style="bold yellow")
+    source = f"according to {read.answered_by or 'a node'}, index {read.applied_index}"
+    return Text(f"STALE: {reason}; {source}" if reason else f"STALE: {source}", style="bold yellow")
 
 
 def render_log_loss(names: Iterable[str]) -> list[Text]:
@@ -87,15 +87,15 @@ def render_log_loss(names: Iterable[str]) -> list[Text]:
     ]
 
 
-def colorize(word: str) -> Text:
+def colorize(state: str) -> Text:
     """Return a state in its colour."""
-    return Text(word, style=STATE_STYLES.get(word, ""))
+    return Text(state, style=STATE_STYLES.get(state, ""))
 
 
 def render_heading(title: str, note: str = "") -> Text:
     """Return the heading of a table; an empty table is shown as its heading only."""
-    made = Text(title, style="bold")
-    return made.append(f"  {note}", style="not bold dim") if note else made
+    heading = Text(title, style="bold")
+    return heading.append(f"  {note}", style="not bold dim") if note else heading
 
 
 class _FittingTable(Table):
@@ -103,30 +103,30 @@ class _FittingTable(Table):
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         self.expand = False
-        # Measure only a table that may be too wide, because this takes much longer than `_widest`.
-        if self._widest() > options.max_width:
-            natural = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
-            self.expand = natural > options.max_width
+        # Measure only a table that may be too wide, because this takes much longer than `_estimate_width`.
+        if self._estimate_width() > options.max_width:
+            natural_width = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
+            self.expand = natural_width > options.max_width
         title, self.title = self.title, None
         yield title or ""  # not by the base class: it would break a heading that is wider than the columns
         yield from super().__rich_console__(console, options)
         self.title = title
 
-    def _widest(self) -> int:
+    def _estimate_width(self) -> int:
         """Return an upper bound for the width of the table, in characters."""
 
-        def width(cell: RenderableType) -> int:
+        def measure(cell: RenderableType) -> int:
             return cell_len(sanitize(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
 
         return sum(
-            max(column.min_width or 0, width(column.header), *map(width, column.cells)) + _GAP
+            max(column.min_width or 0, measure(column.header), *map(measure, column.cells)) + _GAP
             for column in self.columns
         )
 
 
 def make_table(title: str, *columns: str, note: str = "") -> Table:
     """Return an empty table. Columns whose names begin with ``>`` are numbers and are aligned to the right."""
-    made = _FittingTable(
+    table = _FittingTable(
         title=render_heading(title, note),
         title_justify="left",
         box=box.SIMPLE_HEAD,
@@ -136,22 +136,22 @@ def make_table(title: str, *columns: str, note: str = "") -> Table:
         show_edge=False,
     )
     for column in columns:
-        right = column.startswith(">")
-        long = column in _LONG
-        made.add_column(
+        is_numeric = column.startswith(">")
+        is_shrinkable = column in _SHRINKABLE
+        table.add_column(
             column.removeprefix(">"),
-            justify="right" if right else "left",
+            justify="right" if is_numeric else "left",
             no_wrap=True,
             overflow="ellipsis",
-            ratio=1 if long else None,
+            ratio=1 if is_shrinkable else None,
             min_width=_MIN_WIDTHS.get(column, len(column.removeprefix(">"))),
         )
-    return made
+    return table
 
 
 def to_ascii(text: str) -> str:
     """Return a text of the same width that has only ASCII characters."""
-    return "".join(one if one.isascii() else "?" * cell_len(one) for one in text.translate(_ASCII))
+    return "".join(char if char.isascii() else "?" * cell_len(char) for char in text.translate(_ASCII))
 
 
 def render_progress(fraction: float | None, message: str = "") -> Text:
@@ -178,13 +178,13 @@ class SafeConsole(Console):
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         """Render an object; rich calls this also for what is inside tables and groups."""
-        if isinstance(renderable, Text) and (safe := sanitize(renderable.plain)) != renderable.plain:
+        if isinstance(renderable, Text) and (escaped := sanitize(renderable.plain)) != renderable.plain:
             renderable = renderable.copy()
-            renderable.plain = safe
+            renderable.plain = escaped
         segments = super().render(renderable, options)
         if self.encoding.startswith("utf"):
             return segments
-        return (one._replace(text=one.text.translate(_ASCII)) for one in segments)
+        return (segment._replace(text=segment.text.translate(_ASCII)) for segment in segments)
 
     def on_broken_pipe(self) -> None:
         """Raise an ordinary exception. Rich would raise SystemExit, which asyncio reports if it happens in a task."""

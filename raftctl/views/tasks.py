@@ -40,9 +40,9 @@ from raftd.scheduler.state.resources import MIB, format_memory
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
 
-def measure_owners(found: Sequence[Task | Job]) -> int:
+def measure_owners(items: Sequence[Task | Job]) -> int:
     """Return the width of the column for the owners in a list; 0 if there is only one owner."""
-    owners = {one.owner for one in found}
+    owners = {item.owner for item in items}
     return 2 + max(map(len, ("OWNER", *owners))) if len(owners) > 1 else 0
 
 
@@ -50,8 +50,8 @@ def render_header(read: ReadInfo | None, owner_width: int = 0) -> Group:
     """Return the column names of the list of tasks. If the list is stale, a warning is above them."""
     columns = (*_COLUMNS, ("OWNER", owner_width))
     names = Text("".join(f"{name:<{width}}" for name, width in columns if width) + "TASK", style="dim")
-    stale = style.render_staleness(read)
-    return Group(stale, names) if stale is not None else Group(names)
+    warning = style.render_staleness(read)
+    return Group(warning, names) if warning is not None else Group(names)
 
 
 def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
@@ -59,30 +59,30 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
 
     The cells have fixed widths. So the first tasks can be printed before the others have been fetched.
     """
-    last = task.last_attempt
+    attempt = task.last_attempt
     cells = (
         task.task_id,
         "paused" if task.paused and task.state in ("pending", "scheduled") else str(task.state),
-        last.node if last is not None else "-",
-        str(last.number) if last is not None else "-",
-        format_run_time(last, now) if last is not None else "-",
+        attempt.node if attempt is not None else "-",
+        str(attempt.number) if attempt is not None else "-",
+        format_run_time(attempt, now) if attempt is not None else "-",
         format_age(task.submitted_at_ms, now),
     )
     columns = list(zip(_COLUMNS, cells, strict=True))
     if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
-        run = f", last {_run_with_state(task.schedule)}" if task.schedule.last_run else ""
-        room = sum(column for _, column in _COLUMNS[2:])
-        columns[2:] = [(("", room), f"next {format_next_run(task)}{run}")]
-    out = Text()
+        run = f", last {_format_run(task.schedule)}" if task.schedule.last_run else ""
+        span = sum(column for _, column in _COLUMNS[2:])
+        columns[2:] = [(("", span), f"next {format_next_run(task)}{run}")]
+    line = Text()
     for (name, column), cell in columns:
-        out.append(
+        line.append(
             f"{cell:<{column - 1}} ", style=style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
         )
     if owner_width:
-        out.append(sanitize(task.owner or "-").ljust(owner_width))
-    out.append(sanitize(task.title))
-    out.truncate(width, overflow="ellipsis")
-    return out
+        line.append(sanitize(task.owner or "-").ljust(owner_width))
+    line.append(sanitize(task.title))
+    line.truncate(width, overflow="ellipsis")
+    return line
 
 
 def format_next_run(task: Task) -> str:
@@ -94,22 +94,28 @@ def format_next_run(task: Task) -> str:
     )
 
 
-def _submitter(task: Task) -> str:
+def _format_submitter(task: Task) -> str:
     """Return who has submitted a schedule, if that was a task; empty otherwise."""
-    one = task.schedule
-    return f"{one.submitted_by} on {one.submitted_on}" if one is not None and one.submitted_on else ""
+    schedule = task.schedule
+    return (
+        f"{schedule.submitted_by} on {schedule.submitted_on}"
+        if schedule is not None and schedule.submitted_on
+        else ""
+    )
 
 
 def format_last_run(task: Task) -> str:
     """Return the last run of a schedule, how it has ended, and its date; empty if there is none."""
-    one = task.schedule
-    if one is None or one.last_run is None:
+    schedule = task.schedule
+    if schedule is None or schedule.last_run is None:
         return ""
-    when = "by hand" if one.last_run_by_hand else format_timestamp(one.last_run_at_ms or 0, task.zone)
-    return f"{_run_with_state(one)} ({when})"
+    trigger = (
+        "by hand" if schedule.last_run_by_hand else format_timestamp(schedule.last_run_at_ms or 0, task.zone)
+    )
+    return f"{_format_run(schedule)} ({trigger})"
 
 
-def _run_with_state(schedule: Schedule) -> str:
+def _format_run(schedule: Schedule) -> str:
     return f"{schedule.last_run} {schedule.last_run_state or ''}".rstrip()
 
 
@@ -121,12 +127,12 @@ def summarize_files(tasks: Sequence[Task], count: int = 0) -> str:
 
 def format_outcome(task: Task) -> str:
     """Return how a task ended: ``t17 succeeded on n3 in 1.2s``."""
-    last = task.last_attempt
+    attempt = task.last_attempt
     text = f"{task.task_id} {task.state}"
-    if last is not None:
-        text += f" on {last.node}"
-        if last.started_at_ms is not None and last.ended_at_ms is not None:
-            text += f" in {format_duration(last.ended_at_ms - last.started_at_ms)}"
+    if attempt is not None:
+        text += f" on {attempt.node}"
+        if attempt.started_at_ms is not None and attempt.ended_at_ms is not None:
+            text += f" in {format_duration(attempt.ended_at_ms - attempt.started_at_ms)}"
     if task.output_files:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
@@ -144,7 +150,7 @@ def format_run_time(attempt: Attempt, now: int) -> str:
 
 def stack(parts: Sequence[RenderableType]) -> Group:
     """Return the parts, separated by blank lines."""
-    return Group(*[one for part in parts for one in (Text(), part)][1:])
+    return Group(*[item for part in parts for item in (Text(), part)][1:])
 
 
 def render_task(task: Task, now: int) -> Group:
@@ -155,7 +161,7 @@ def render_task(task: Task, now: int) -> Group:
         ("task", Text(task.task_id, style="bold")),
         ("name", task.name or None),
         ("kind", task.kind),
-        _command(task),
+        _render_command(task),
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
         (
@@ -170,7 +176,7 @@ def render_task(task: Task, now: int) -> Group:
         ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
         ("next date", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
-        ("submitted by", _submitter(task) or None),
+        ("submitted by", _format_submitter(task) or None),
         (
             "run of",
             f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None,
@@ -179,38 +185,43 @@ def render_task(task: Task, now: int) -> Group:
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
         ("queue timeout", format_duration(task.queue_timeout_ms) if task.queue_timeout_ms else None),
-        ("waits for", " ".join(_dependency(task, one) for one in task.waiting_for) or None),
+        ("waits for", " ".join(_format_dependency(task, item) for item in task.waiting_for) or None),
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
         ("needs", None if task.needs is None else resources.format_requests(task.needs)),
         ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
         ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
-        ("job", _job_words(task)),
+        ("job", _format_job(task)),
         ("request id", task.request_id or None),
         ("owner", task.owner or None),
         ("hidden", "its arguments, files, result and reasons: it is not yours" if task.hidden else None),
-        ("submitted", _moment(task.submitted_at_ms, now)),
-        ("not before", _moment(task.not_before_ms, now) if task.not_before_ms else None),
-        ("finished", _moment(task.finished_at_ms, now) if task.finished_at_ms else None),
-        *_usage(next((one.usage for one in reversed(task.attempts) if one.usage), None)),
+        ("submitted", _format_time(task.submitted_at_ms, now)),
+        ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
+        ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),
+        *_format_usage(next((item.usage for item in reversed(task.attempts) if item.usage), None)),
         ("stdout", task.stdout or None),
         ("stderr", task.stderr or None),
-        ("result", _result(task)),
-        ("input files", _lines(_input_names(task))),
+        ("result", _format_result(task)),
+        ("input files", _render_lines(_list_inputs(task))),
         (
             "output files",
-            _lines(
+            _render_lines(
                 f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())
             ),
         ),
     ]
-    stale = style.render_staleness(task.read)
-    return Group(*([stale] if stale is not None else []), _fields(fields), Text(), render_attempts(task, now))
+    warning = style.render_staleness(task.read)
+    return Group(
+        *([warning] if warning is not None else []),
+        _render_fields(fields),
+        Text(),
+        render_attempts(task, now),
+    )
 
 
 def render_attempts(task: Task, now: int) -> Table:
     """Return a table with one line for each attempt."""
-    made = style.make_table(
+    table = style.make_table(
         "Attempts",
         ">#",
         "NODE",
@@ -221,26 +232,26 @@ def render_attempts(task: Task, now: int) -> Table:
         "REASON",
         note="" if task.attempts else "none yet",
     )
-    for one in task.attempts:
-        running = one.outcome is AttemptOutcome.RUNNING
-        made.add_row(
-            str(one.number),
-            one.node,
-            str(one.slot),
-            str(one.fencing_token),
-            style.colorize(_outcome_word(one) if running else str(one.outcome)),
-            format_run_time(one, now),
-            one.reason,
+    for attempt in task.attempts:
+        running = attempt.outcome is AttemptOutcome.RUNNING
+        table.add_row(
+            str(attempt.number),
+            attempt.node,
+            str(attempt.slot),
+            str(attempt.fencing_token),
+            style.colorize(_format_active_state(attempt) if running else str(attempt.outcome)),
+            format_run_time(attempt, now),
+            attempt.reason,
         )
-    return made
+    return table
 
 
-def _outcome_word(attempt: Attempt) -> str:
+def _format_active_state(attempt: Attempt) -> str:
     """Return the state of an attempt that has not ended; ``reserved`` means that its slot still runs another task."""
     return "stopping" if attempt.stopping else "reserved" if attempt.reserved else "running"
 
 
-def _dependency(task: Task, dependency: Dependency) -> str:
+def _format_dependency(task: Task, dependency: Dependency) -> str:
     if dependency.id == task.job_id:
         return f"its turn in {task.job_id}"
     return (
@@ -248,103 +259,103 @@ def _dependency(task: Task, dependency: Dependency) -> str:
     )
 
 
-def _job_words(task: Task) -> str | None:
+def _format_job(task: Task) -> str | None:
     if task.job_id is None:
         return None
     return task.job_id if task.array_index is None else f"{task.job_id}, index {task.array_index}"
 
 
-def render_jobs(found: Sequence[Job], now: int) -> Table:
+def render_jobs(jobs: Sequence[Job], now: int) -> Table:
     """Return a table with one line for each job."""
-    owner = ["OWNER"] if measure_owners(found) else []
-    made = style.make_table(
+    owner = ["OWNER"] if measure_owners(jobs) else []
+    table = style.make_table(
         "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK",
-        note="" if found else "none",
+        note="" if jobs else "none",
     )  # fmt: skip
-    for one in found:
-        counts = (one.total, one.pending, one.running, one.failed)
-        is_cancelled = one.stopping and one.cancelled > 0 and one.ended == one.total
-        made.add_row(
-            one.job_id,
-            style.colorize("paused" if one.paused else "cancelled")
-            if is_cancelled or one.paused
-            else style.render_progress(one.ended / one.total if one.total else 1.0),
+    for job in jobs:
+        counts = (job.total, job.pending, job.running, job.failed)
+        is_cancelled = job.stopping and job.cancelled > 0 and job.ended == job.total
+        table.add_row(
+            job.job_id,
+            style.colorize("paused" if job.paused else "cancelled")
+            if is_cancelled or job.paused
+            else style.render_progress(job.ended / job.total if job.total else 1.0),
             *(str(count) if count else "-" for count in counts),
-            format_age(one.submitted_at_ms, now),
-            *([one.owner or "-"] if owner else []),
-            one.title or one.name or one.kind or "graph",
+            format_age(job.submitted_at_ms, now),
+            *([job.owner or "-"] if owner else []),
+            job.title or job.name or job.kind or "graph",
         )
-    return made
+    return table
 
 
-def render_job(found: Job, now: int, failed: Sequence[FailureGroup] = ()) -> RenderableType:
+def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> RenderableType:
     """Return the details of a job, with the reasons why its tasks have failed."""
     counts = Text()
-    for word in ("pending", "running", "succeeded", "failed", "cancelled"):
-        count = getattr(found, word)
+    for state in ("pending", "running", "succeeded", "failed", "cancelled"):
+        count = getattr(job, state)
         if count:
-            counts.append(f"{count} {word}  ", style=style.STATE_STYLES[word])
-    span = f"{found.task_ids[0]} to {found.task_ids[-1]}" if found.task_ids else None
-    if found.reused_count:
-        span = f"{span}, and {found.reused_count} reused"
-    return _fields(
+            counts.append(f"{count} {state}  ", style=style.STATE_STYLES[state])
+    span = f"{job.task_ids[0]} to {job.task_ids[-1]}" if job.task_ids else None
+    if job.reused_count:
+        span = f"{span}, and {job.reused_count} reused"
+    return _render_fields(
         [
-            ("job", Text(found.job_id, style="bold")),
-            ("name", found.name or None),
-            ("kind", found.kind or "graph"),
-            _command(found),
-            ("owner", found.owner or None),
-            ("tasks", f"{found.total} ({span})" if span else str(found.total)),
-            ("progress", style.render_progress(found.ended / found.total if found.total else 1.0)),
+            ("job", Text(job.job_id, style="bold")),
+            ("name", job.name or None),
+            ("kind", job.kind or "graph"),
+            _render_command(job),
+            ("owner", job.owner or None),
+            ("tasks", f"{job.total} ({span})" if span else str(job.total)),
+            ("progress", style.render_progress(job.ended / job.total if job.total else 1.0)),
             ("states", counts),
-            ("evicted", format_eviction(found) if found.evicted_count else None),
-            ("paused", qualify(f"until `raftctl resume {found.job_id}`") if found.paused else None),
-            ("failures", _lines(failures.format_groups(failed))),
-            ("max failures", str(found.max_failures) if found.max_failures else None),
-            ("at once", f"at most {pluralize(found.max_running, 'task')}" if found.max_running else None),
-            ("submitted", _moment(found.submitted_at_ms, now)),
-            ("finished", _moment(found.finished_at_ms, now) if found.finished_at_ms else None),
-            *_usage(found.usage, " in one task", " in all"),
+            ("evicted", format_eviction(job) if job.evicted_count else None),
+            ("paused", qualify(f"until `raftctl resume {job.job_id}`") if job.paused else None),
+            ("failures", _render_lines(failures.format_groups(groups))),
+            ("max failures", str(job.max_failures) if job.max_failures else None),
+            ("at once", f"at most {pluralize(job.max_running, 'task')}" if job.max_running else None),
+            ("submitted", _format_time(job.submitted_at_ms, now)),
+            ("finished", _format_time(job.finished_at_ms, now) if job.finished_at_ms else None),
+            *_format_usage(job.usage, " in one task", " in all"),
         ]
     )
 
 
-def format_eviction(found: Job) -> str:
+def format_eviction(job: Job) -> str:
     """Return how many results of a job are gone, and why."""
-    return f"the results of {found.evicted_count} of {found.total} tasks were {EVICTED}"
+    return f"the results of {job.evicted_count} of {job.total} tasks were {EVICTED}"
 
 
-def _usage(usage: Usage | None, peak_of: str = "", time_of: str = "") -> list[tuple[str, str]]:
+def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = "") -> list[tuple[str, str]]:
     if usage is None:
         return []
-    peak = format_memory(usage.peak_memory_bytes / MIB) + peak_of
+    peak = format_memory(usage.peak_memory_bytes / MIB) + peak_suffix
     return [
         ("peak memory", peak if usage.peak_memory_bytes else "too little to measure"),
-        ("CPU time", format_duration(usage.cpu_ms) + time_of),
+        ("CPU time", format_duration(usage.cpu_ms) + cpu_suffix),
     ]
 
 
-def _command(found: Task | Job) -> tuple[str, Segments | None]:
+def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
     """Return the field with the arguments, as one line that can be pasted into a shell."""
-    line = " ".join(_quoted(from_utf8(word)) for word in found.args)
-    return "command" if found.kind == "shell" else "args", Segments(
+    line = " ".join(_quote(from_utf8(arg)) for arg in work.args)
+    return "command" if work.kind == "shell" else "args", Segments(
         [Segment(line), Segment.line()]
     ) if line else None
 
 
-def _quoted(word: str) -> str:
+def _quote(arg: str) -> str:
     """Quote a word for a shell. One with control characters, such as a line break, needs the form ``$'...'``."""
-    if sanitize(word) == word:
-        return shlex.quote(word)
-    escaped = word.encode(errors="surrogateescape").decode("latin-1").encode("unicode_escape").decode()
+    if sanitize(arg) == arg:
+        return shlex.quote(arg)
+    escaped = arg.encode(errors="surrogateescape").decode("latin-1").encode("unicode_escape").decode()
     return "$'" + escaped.replace("'", r"\'") + "'"
 
 
-def _fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
-    shown = [(name, value) for name, value in fields if value is not None]
-    width = max(len(name) for name, _ in shown)
+def _render_fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
+    visible = [(name, value) for name, value in fields if value is not None]
+    width = max(len(name) for name, _ in visible)
     parts: list[RenderableType] = []
-    for is_line, rows in groupby(shown, lambda row: isinstance(row[1], Segments)):
+    for is_line, rows in groupby(visible, lambda row: isinstance(row[1], Segments)):
         if is_line:  # a table would add line breaks to a long command
             parts += [Group(Text(name.ljust(width + 2), style="dim", end=""), value) for name, value in rows]
             continue
@@ -357,31 +368,31 @@ def _fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
     return Group(*parts)
 
 
-def _moment(ms: int | None, now: int) -> str:
+def _format_time(ms: int | None, now: int) -> str:
     return f"{format_age(ms, now)}  ({format_iso(ms)})" if ms is not None else "-"
 
 
-def _input_names(task: Task) -> list[str]:
+def _list_inputs(task: Task) -> list[str]:
     # If an argument refers to a blob, `files` contains the blob, too, with a name like "blob:...". The program sees no
     # file for it.
     names = [name for name in sorted(task.files) if not name.startswith("blob:")]
     return [*("standard input" if name == "-" else name for name in names), *task.inputs]
 
 
-def _lines(texts: Iterable[str]) -> Group | None:
+def _render_lines(texts: Iterable[str]) -> Group | None:
     lines = [Text(text) for text in texts]  # one `Text` for each line, because `Screen` escapes line breaks
     return Group(*lines) if lines else None
 
 
-def _result(task: Task) -> str | None:
-    found = data.dump_result(task.result)
-    if found is None:
+def _format_result(task: Task) -> str | None:
+    result = data.dump_result(task.result)
+    if result is None:
         return None
-    if "digest" in found:
-        return f"blob {found['digest'][:16]}…, {found['size_bytes']} bytes"
-    text = found.get("text")
+    if "digest" in result:
+        return f"blob {result['digest'][:16]}…, {result['size_bytes']} bytes"
+    text = result.get("text")
     if text is None:
-        return f"{found['size_bytes']} bytes"
+        return f"{result['size_bytes']} bytes"
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
@@ -394,33 +405,35 @@ def qualify_explanation(explanation: Explanation) -> Explanation:
     return replace(explanation, summary=summary, waits=waits)
 
 
-def render_explanation(found: Explanation) -> RenderableType:
+def render_explanation(explanation: Explanation) -> RenderableType:
     """Return the summary, what the task waits for, and a line for each node."""
-    task = found.task
-    head = Text(f"{task.task_id} ", style="bold")
-    head.append_text(style.colorize(str(task.state))).append(f"  {found.summary}")
-    stale = style.render_staleness(found.read)
+    task = explanation.task
+    header = Text(f"{task.task_id} ", style="bold")
+    header.append_text(style.colorize(str(task.state))).append(f"  {explanation.summary}")
+    warning = style.render_staleness(explanation.read)
     parts: list[RenderableType] = [
-        *([stale] if stale is not None else []),
-        head,
+        *([warning] if warning is not None else []),
+        header,
         Text(sanitize(task.title), style="dim"),
     ]
-    if found.waits:
+    if explanation.waits:
         parts.append(Text())
-        parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(found.waits, start=1)]
-    if found.nodes:
+        parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(explanation.waits, start=1)]
+    if explanation.nodes:
         table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")
-        for one in found.nodes:
-            table.add_row(one.node, _word(one.fits), _word(one.available), "; ".join(one.reasons))
+        for node in explanation.nodes:
+            table.add_row(
+                node.node, _render_bool(node.fits), _render_bool(node.available), "; ".join(node.reasons)
+            )
         parts += [Text(), table]
     return Group(*parts)
 
 
-def render_reasons(found: Sequence[Explanation]) -> Group:
+def render_reasons(explanations: Sequence[Explanation]) -> Group:
     """Return each reason once, with the number of its tasks: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
-    tasks = [replace(one.task, reason=_shared_reason(one)) for one in found]
-    stale = style.render_staleness(found[0].read)
-    lines = [] if stale is None else [stale]
+    tasks = [replace(item.task, reason=_generalize_reason(item)) for item in explanations]
+    warning = style.render_staleness(explanations[0].read)
+    lines = [] if warning is None else [warning]
     for state in TaskState:
         lines += map(
             Text, failures.format_groups(group_failures(task for task in tasks if task.state is state))
@@ -428,31 +441,31 @@ def render_reasons(found: Sequence[Explanation]) -> Group:
     return Group(*lines)
 
 
-def _shared_reason(found: Explanation) -> str:
+def _generalize_reason(explanation: Explanation) -> str:
     """Return the summary without the id of its task and its place in the queue. If no node fits, add why."""
     reason = re.sub(
         r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$|(?<=it is paused), and \d+ more$",
         "",
-        found.summary,
+        explanation.summary,
     )
-    if found.nodes and not any(node.fits for node in found.nodes):
-        reason += ": " + "; ".join(dict.fromkeys(why for node in found.nodes for why in node.reasons))
+    if explanation.nodes and not any(node.fits for node in explanation.nodes):
+        reason += ": " + "; ".join(dict.fromkeys(text for node in explanation.nodes for text in node.reasons))
     return reason
 
 
-def _word(holds: bool) -> Text:
-    return Text("yes", style="green") if holds else Text("no", style="yellow")
+def _render_bool(value: bool) -> Text:
+    return Text("yes", style="green") if value else Text("no", style="yellow")
 
 
-def render_blobs(found: Sequence[BlobStat]) -> Table:
+def render_blobs(stats: Sequence[BlobStat]) -> Table:
     """Return a table with one line for each blob."""
-    made = style.make_table("Blobs", "DIGEST", ">SIZE", ">USED BY", "NODES", "NAMES")
-    for blob in found:
-        made.add_row(
-            blob.blob.digest[:12],
-            format_size(blob.blob.size_bytes),
-            str(blob.user_count),
-            " ".join(blob.holders) or "lost",
-            sanitize(" ".join(blob.names)) or "-",
+    table = style.make_table("Blobs", "DIGEST", ">SIZE", ">USED BY", "NODES", "NAMES")
+    for stat in stats:
+        table.add_row(
+            stat.blob.digest[:12],
+            format_size(stat.blob.size_bytes),
+            str(stat.user_count),
+            " ".join(stat.holders) or "lost",
+            sanitize(" ".join(stat.names)) or "-",
         )
-    return made
+    return table

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.browser
 
 
 NUMBERS = (
-    "[...document.querySelectorAll('#numbers div')].slice(0, 4)"
+    "[...document.querySelectorAll('#stats div')].slice(0, 4)"
     ".map(one => `${one.lastChild.textContent} ${one.firstChild.textContent}`).join(', ')"
 )
 
@@ -103,7 +103,7 @@ def fill_in(page: Page, selector: str, text: str) -> None:
 
 def confirm(page: Page) -> str:
     """Wait for a question, and agree. Return the text of the button."""
-    page.wait("document.querySelector('#question').open", TIMEOUT_S)
+    page.wait("document.querySelector('#confirm').open", TIMEOUT_S)
     return page.press("#yes")
 
 
@@ -117,7 +117,7 @@ def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Pa
     leader = page.press("#faults button").removeprefix("Kill ")
     wait_for_text(page, "#logs", "down")  # Raft unfolds by itself
     page.wait(
-        f"/{leader} is down. n. leads/.test(document.querySelector('#sentence').textContent)", TIMEOUT_S
+        f"/{leader} is down. n. leads/.test(document.querySelector('#headline').textContent)", TIMEOUT_S
     )
     go.touch()
     page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
@@ -236,7 +236,7 @@ def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster
     three.run("submit", "--name", "has-ended", "shell", "--", "false")
     fill_in(page, "#state", "failed")
     wait_for_text(page, "#task-rows", "has-ended")
-    page.press("#act-on-all")
+    page.press("#bulk-action")
     assert confirm(page) == "Retry 1 task"
     wait_for_text(page, "#task-rows", "retried as t")
     fill_in(page, "#state", "")
@@ -246,10 +246,10 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     failing = three.submit("shell", "--", "false")
     dependent = three.submit("--after", failing, "noop")
     page.run(f"location.hash = '{dependent}'")
-    wait_for_text(page, "#chosen", "cancelled")
+    wait_for_text(page, "#details", "cancelled")
     page.run(f"location.hash = '{failing}'")
-    wait_for_text(page, "#chosen", "false")
-    assert page.press("#chosen button") == "Retry"
+    wait_for_text(page, "#details", "false")
+    assert page.press("#details button") == "Retry"
     wait_for_text(page, "#notice", "with 1 task that the failure had cancelled")
     page.run("location.hash = ''")
 
@@ -298,21 +298,21 @@ def test_the_end_of_the_output_is_in_the_window(three: ProcessCluster, page: Pag
     task = three.submit("shell", "--", "seq", "500")
     three.run("wait", task)
     page.run(f"location.hash = '{task}'")
-    wait_for_text(page, "#chosen pre", "500")
+    wait_for_text(page, "#details pre", "500")
     assert page.run(
         "(one => one.getBoundingClientRect().bottom <= innerHeight + 1 && one.scrollTop > 400 * 16)"
-        "(document.querySelector('#chosen pre'))"
+        "(document.querySelector('#details pre'))"
     )
     page.run("location.hash = ''")
 
 
 def test_no_earlier_timer_hides_an_error(page: Page) -> None:
-    shown = page.run("""import('/page/actions.js').then(async ({ attempt }) => {
+    shown = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
         const [real, timers] = [{ setTimeout, clearTimeout }, new Set()]
         window.setTimeout = action => { timers.add(action); return action }
         window.clearTimeout = timer => timers.delete(timer) || real.clearTimeout.call(window, timer)
-        await attempt({}, async () => ['done'])
-        await attempt({}, async () => { throw new Error('refused') })
+        await runAction({}, async () => ['done'])
+        await runAction({}, async () => { throw new Error('refused') })
         Object.assign(window, real)
         for (const action of timers) action()
         return document.querySelector('#notice').textContent
@@ -323,10 +323,10 @@ def test_no_earlier_timer_hides_an_error(page: Page) -> None:
 def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page: Page) -> None:
     """It holds back all other responses until they end, so the page would never show anything."""
     accepted = page.run(
-        "import('/page/connection.js').then(async ({ messages, texts }) => {"
+        "import('/page/connection.js').then(async ({ streamMessages, streamText }) => {"
         "const [real, accepted] = [fetch, []];"
         "window.fetch = async (_, { headers }) => { accepted.push(headers.accept); return new Response('') };"
-        "const asked = [messages().next(), texts('/tasks/t1/output').next()];"
+        "const asked = [streamMessages().next(), streamText('/tasks/t1/output').next()];"
         "window.fetch = real; await Promise.all(asked); return accepted })"
     )
     assert accepted == ["text/event-stream"] * 2
@@ -352,7 +352,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             assert not page.run("document.querySelector('#faults').checkVisibility()")
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
             wait_for_text(page, "#reason-rows", "e.g. bad header in sample 9")
-            fill_in(page, "#words", "Checksum")
+            fill_in(page, "#search", "Checksum")
             assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
             page.press("#task-rows tr")
             address = page.run("location.href")
@@ -363,12 +363,12 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
                 page.open("about:blank")
                 page.wait("location.href === 'about:blank'", TIMEOUT_S)
                 page.open(visited)
-                wait_for_text(page, "#sentence", "leads")
+                wait_for_text(page, "#headline", "leads")
             page.errors[:] = [error for error in page.errors if "403" not in error]
-            wait_for_text(page, "#chosen", "the checksum is wrong")
+            wait_for_text(page, "#details", "the checksum is wrong")
             repaired.touch()
-            assert page.press("#chosen button") == "Retry"
-            wait_for_text(page, "#chosen", "succeeded")
+            assert page.press("#details button") == "Retry"
+            wait_for_text(page, "#details", "succeeded")
             assert page.run("location.hash") == "#t20001"
 
 
@@ -426,12 +426,15 @@ def test_the_sentence_about_the_nodes(
 ) -> None:
     nodes = [{"name": name, "role": "voter", "health": health.get(name, "up")} for name in ("n1", "n2", "n3")]
     known = {"leader": leader, "nodes": nodes, "absences": [], "isWorking": True}
-    assert page.run(f"import('/page/elections.js').then(one => one.summary({json.dumps(known)}))") == expected
+    assert (
+        page.run(f"import('/page/elections.js').then(one => one.summarizeHealth({json.dumps(known)}))")
+        == expected
+    )
 
 
 def test_a_removed_node_has_no_details(page: Page) -> None:
     """The timeline still has its name, next to its attempts."""
-    opened = "import('/page/chosen.js').then(one => new one.Chosen({ nodes: [] }).openNode('n9'))"
+    opened = "import('/page/chosen.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"
     assert page.run(f"{opened}.catch(error => error.message)") == "n9 does not belong to the cluster any more"
 
 
@@ -472,11 +475,11 @@ def test_what_the_timeline_shows_about_an_election(
     page: Page, events: tuple[dict[str, Any], ...], expected: list[str], without_leader: list[int]
 ) -> None:
     shown = page.run(
-        "import('/page/elections.js').then(({ leaderships, downtimes, cutOffs, gaps, marks }) => {"
+        "import('/page/elections.js').then(raft => {"
         f"const events = {json.dumps(events)};"
-        "const absences = [...downtimes(events), ...cutOffs(events, ['n1', 'n2', 'n3'])];"
-        "const leads = leaderships(events, absences);"
-        "return { marks: marks(leads, absences).map(mark => mark.text), gaps: gaps(leads) } })"
+        "const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])];"
+        "const leads = raft.findLeaderships(events, absences);"
+        "return { marks: raft.buildMarkers(leads, absences).map(mark => mark.text), gaps: raft.findLeaderGaps(leads) } })"
     )
     assert shown["marks"] == expected
     assert shown["gaps"] == [{"start": without_leader[0], "end": without_leader[1]}]

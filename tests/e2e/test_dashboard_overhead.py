@@ -26,7 +26,7 @@ from tests.support.process_cluster import ProcessCluster, patient_cluster
 pytestmark = [pytest.mark.check("page"), pytest.mark.browser, pytest.mark.nightly]
 
 WINDOW_S = 20.0
-ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#sentence')?.textContent)"
+ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#headline')?.textContent)"
 ROUNDS = 15
 ROUND_WINDOW_S = 4.0
 """Short, because the speed of a machine changes more within a minute than pages change the load of the leader."""
@@ -92,7 +92,7 @@ HISTORY = """(async () => {
   const texts = ['n1', 'n2', 'n3', 'n4', 'n5', 'sleep']
   const start = row => 1e12 + Math.floor(row / slots / 5) * length + row * 7919 % 50
   const cluster = new Cluster()
-  cluster.take({
+  cluster.apply({
     type: 'everything', now: Date.now(), cluster: 'large', node_actions: [], problem: '', texts, raft: [],
     columns: ['task', 'attempt', 'node', 'slot', 'started', 'ended', 'outcome', 'job', 'index', 'name'],
     outcomes: ['running', 'succeeded', 'failed'],

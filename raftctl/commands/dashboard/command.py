@@ -16,7 +16,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
+from raftctl.commands.dashboard.page_server import OpenOption, PortOption, require_web_extra, serve_app
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
 
@@ -27,7 +27,7 @@ app = CommandGroup()
 
 START_TIMEOUT_S = 30.0
 
-_OWN_PATHS = (
+_RESERVED_PATHS = (
     "page",
     "command-prefix",
     "messages",
@@ -69,64 +69,68 @@ async def dashboard(
       raftctl dashboard --port 9000
       raftctl dashboard --url http://localhost:9000
     """
-    url = url and _as_browsers_write(url)
-    check_packages()
+    url = url and _normalize_url(url)
+    require_web_extra()
     from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
 
     await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
-    actions = {} if record is None else _node_actions(options, can_cut=record.options.fault_injection)
+    actions = (
+        {} if record is None else _build_node_actions(options, can_partition=record.options.fault_injection)
+    )
     is_slow = record is not None and record.options.slow
-    pages = Dashboard(
+    server = Dashboard(
         client,
         client.heading or client.title,
         actions,
         is_slow=is_slow,
         command_prefix=options.target.command_prefix,
     )
-    await serve_page(
-        options, port, partial(pages.create_app, url=url), before_token="/#", opens=open_, url=url
+    await serve_app(
+        options, port, partial(server.create_app, url=url), token_prefix="/#", open_browser=open_, url=url
     )
 
 
-def _as_browsers_write(url: str) -> str:
+def _normalize_url(url: str) -> str:
     """Return the value of ``--url`` with a host in lower case, without a default port and a slash at its end."""
-    found = _URL.fullmatch(url)
-    if found is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         raise UsageError(
             f"--url {url!r} is not an address with only a host, a port and a path",
             "--url http://localhost:9000, or --url https://hub.example.org/user/anna/proxy/8420",
         )
-    scheme, host, port, path = found[1].lower(), found[2].lower(), found[3], found[4] or ""
-    if path.strip("/") in _OWN_PATHS:
+    scheme, host, port, path = match[1].lower(), match[2].lower(), match[3], match[4] or ""
+    if path.strip("/") in _RESERVED_PATHS:
         raise UsageError(f"the page uses the path {path} itself", f"--url {scheme}://{host}/raftd")
     is_default = port is None or int(port) == {"http": 80, "https": 443}[scheme]
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 
 
-def _node_actions(options: GlobalOptions, *, can_cut: bool) -> Mapping[str, NodeAction]:
-    """Return what the page can do to the nodes that this machine runs, and with `can_cut` to their connections."""
+def _build_node_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[str, NodeAction]:
+    """Return what the page can do to the nodes that this machine runs, and with `can_partition` to their connections."""
     launcher = Launcher(ClusterDirectory(options.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
 
-    async def send(number: int, name: str) -> None:
-        await launcher.signal([name], number)
+    async def send_signal(signum: int, name: str) -> None:
+        await launcher.signal([name], signum)
 
     async def start(name: str) -> None:
         if failures := (await launcher.start_nodes([name])).failures:
             raise NodesFailed(failures)
 
-    def around(name: str) -> set[partitions.Cut]:
-        now = directory.require()
-        return partitions.isolate([now.node(name).name], now.names)
+    def find_links(name: str) -> set[partitions.Cut]:
+        record = directory.require()
+        return partitions.isolate([record.node(name).name], record.names)
 
     async def isolate(name: str) -> None:
-        partitions.update_cuts(directory, add=around(name))
+        partitions.update_cuts(directory, add=find_links(name))
 
     async def heal(name: str) -> None:
-        partitions.update_cuts(directory, remove=around(name))
+        partitions.update_cuts(directory, remove=find_links(name))
 
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
-    actions: dict[str, NodeAction] = {word: partial(send, number) for word, number in signals.items()}
+    actions: dict[str, NodeAction] = {
+        action: partial(send_signal, signum) for action, signum in signals.items()
+    }
     actions["start"] = start
-    return actions | {"isolate": isolate, "heal": heal} if can_cut else actions
+    return actions | {"isolate": isolate, "heal": heal} if can_partition else actions

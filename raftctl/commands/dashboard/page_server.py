@@ -22,7 +22,7 @@ from raftctl.cli.runner import background_task
 from raftctl.errors import CliError, attach_filename
 
 if TYPE_CHECKING:
-    from raftctl.dashboard.access import Access
+    from raftctl.dashboard.access import AccessMiddleware
 
 DEFAULT_PORT = 8420
 PACKAGES = ("starlette", "uvicorn")
@@ -38,7 +38,7 @@ PortOption = Annotated[
 OpenOption = Annotated[bool, typer.Option("--open", help="Open the page in the browser.")]
 
 
-def check_packages() -> None:
+def require_web_extra() -> None:
     """Raise CliError if the packages for the server are not installed."""
     if any(find_spec(package) is None for package in PACKAGES):
         raise CliError(
@@ -47,36 +47,38 @@ def check_packages() -> None:
         )
 
 
-async def serve_page(
+async def serve_app(
     options: GlobalOptions,
     port: int | None,
-    make_app: Callable[[int, str], Access],
+    make_app: Callable[[int, str], AccessMiddleware],
     *,
-    before_token: str,
-    opens: bool,
+    token_prefix: str,
+    open_browser: bool,
     url: str = "",
 ) -> None:
     """Print the address of a page, and serve it until the program is interrupted.
 
     Args:
         make_app: returns the application for a port and a token.
-        before_token: what stands in the address between the port and the token.
-        opens: also open the page in the browser of this user.
+        token_prefix: what stands in the address between the port and the token.
+        open_browser: also open the page in the browser of this user.
         url: the address under which browsers reach the port, without a slash at its end; empty if they do so directly.
     """
     from raftctl.dashboard.server import serve
 
     # A tunnel or a proxy leads to one port. If another program has that port, it would get the token.
-    with _listen(DEFAULT_PORT if url and port is None else port) as listening:
-        actual_port, token = listening.getsockname()[1], secrets.token_urlsafe(16)
-        own = f"http://127.0.0.1:{actual_port}"
-        address = f"{url or own}{before_token}{token}"
+    with _listen(DEFAULT_PORT if url and port is None else port) as listener:
+        actual_port, token = listener.getsockname()[1], secrets.token_urlsafe(16)
+        local_url = f"http://127.0.0.1:{actual_port}"
+        address = f"{url or local_url}{token_prefix}{token}"
         output.emit(options, {"address": address}, [address], lambda: address)
-        where = f". It must lead to {own}" if url else " on this machine"
-        output.notify(options, f"Open this address in a browser{where}. Ctrl-C ends the page.")
+        suffix = f". It must lead to {local_url}" if url else " on this machine"
+        output.notify(options, f"Open this address in a browser{suffix}. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
-        async with background_task(_open(address, app.is_used)) if opens else nullcontext():
-            await serve(app, listening)
+        async with (
+            background_task(_open_browser(address, app.first_request)) if open_browser else nullcontext()
+        ):
+            await serve(app, listener)
 
 
 def _listen(port: int | None) -> socket.socket:
@@ -91,7 +93,7 @@ def _listen(port: int | None) -> socket.socket:
         ) from None
 
 
-async def _open(address: str, is_used: asyncio.Event) -> None:
+async def _open_browser(address: str, first_request: asyncio.Event) -> None:
     """Open an address in the browser of this user.
 
     `ps` shows the arguments of a browser to all users, and the address contains the token. So the argument is a file
@@ -107,4 +109,4 @@ async def _open(address: str, is_used: asyncio.Event) -> None:
         file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}">')
         file.flush()
         await asyncio.to_thread(webbrowser.open, Path(file.name).as_uri())
-        await is_used.wait()
+        await first_request.wait()

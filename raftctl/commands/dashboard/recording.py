@@ -17,7 +17,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import capture_signals
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.dashboard.page_server import OpenOption, PortOption, check_packages, serve_page
+from raftctl.commands.dashboard.page_server import OpenOption, PortOption, require_web_extra, serve_app
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.standalone import build_replay_html
@@ -25,7 +25,7 @@ from raftctl.errors import UsageError, attach_filename
 
 app = CommandGroup()
 
-LAST_MESSAGES_S = 1.0
+LINGER_S = 1.0
 """Messages can be this much later than what they report. So the recording goes on for this long after Ctrl-C."""
 
 
@@ -50,30 +50,30 @@ async def record(
       raftctl record monday.gz
       raftctl record monday.gz --for 10m
     """
-    length_s = None if for_ is None else parse_duration_ms(for_) / 1000
+    duration_s = None if for_ is None else parse_duration_ms(for_) / 1000
     await client.admin.members()  # a wrong cluster or token is an error of this command
-    with capture_signals() as signals, attach_filename(file), _create(file) as written:
+    with capture_signals() as signals, attach_filename(file), _create_private(file) as stream:
         output.notify(options, f"Recording to {sanitize(str(file))}. Ctrl-C ends it.")
         feed = Feed(client, client.heading or client.title)
-        writing = asyncio.create_task(write_messages(feed.messages(), written))
-        stopping = asyncio.create_task(signals.get())
-        await asyncio.wait({writing, stopping}, timeout=length_s, return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        await asyncio.wait({writing}, timeout=LAST_MESSAGES_S)
-        writing.cancel()
-        await asyncio.wait({writing})
-        if not writing.cancelled():
-            writing.result()  # it ends by itself only with an error
-        size_bytes = written.tell()
-    _print_complete(options, file, size_bytes)
+        writer = asyncio.create_task(write_messages(feed.messages(), stream))
+        interrupt = asyncio.create_task(signals.get())
+        await asyncio.wait({writer, interrupt}, timeout=duration_s, return_when=asyncio.FIRST_COMPLETED)
+        interrupt.cancel()
+        await asyncio.wait({writer}, timeout=LINGER_S)
+        writer.cancel()
+        await asyncio.wait({writer})
+        if not writer.cancelled():
+            writer.result()  # it ends by itself only with an error
+        size_bytes = stream.tell()
+    _report_saved(options, file, size_bytes)
 
 
-def _print_complete(options: GlobalOptions, path: Path, size_bytes: int) -> None:
+def _report_saved(options: GlobalOptions, path: Path, size_bytes: int) -> None:
     value = {"file": str(path), "size_bytes": size_bytes}
     output.emit(options, value, [str(path)], lambda: f"{sanitize(str(path))} is complete: {size_bytes} bytes")
 
 
-def _create(path: Path) -> BinaryIO:
+def _create_private(path: Path) -> BinaryIO:
     """Create a file that only its owner can read. Do not replace a file: it may be an earlier recording."""
     return open(path, "xb", opener=partial(os.open, mode=0o600))
 
@@ -102,13 +102,15 @@ async def replay(
     if html is not None:
         if open_ or port is not None:
             raise UsageError("--html writes a file, so it cannot be combined with --open or --port")
-        page = build_replay_html(messages)
-        with attach_filename(html), _create(html) as written:
-            size_bytes = written.write(page.encode())
-        _print_complete(options, html, size_bytes)
+        document = build_replay_html(messages)
+        with attach_filename(html), _create_private(html) as stream:
+            size_bytes = stream.write(document.encode())
+        _report_saved(options, html, size_bytes)
         return
-    check_packages()
+    require_web_extra()
     from raftctl.dashboard.server import create_replay_app  # needs the packages that were just checked
 
-    page = build_replay_html(messages)
-    await serve_page(options, port, partial(create_replay_app, page), before_token="/page/", opens=open_)
+    document = build_replay_html(messages)
+    await serve_app(
+        options, port, partial(create_replay_app, document), token_prefix="/page/", open_browser=open_
+    )

@@ -47,8 +47,10 @@ async def status(
         await watch_status(options, client, stale=stale)
         return
     # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
-    look = partial(client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S))
-    view = await (wait_for_repairs(look) if check else look())
+    fetch_view = partial(
+        client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S)
+    )
+    view = await (wait_for_repairs(fetch_view) if check else fetch_view())
     name, details = client.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)

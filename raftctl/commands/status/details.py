@@ -10,24 +10,24 @@ from raftctl.client.models import Explanation, Status, now_ms
 from raftctl.views.status import Details, count_standalone
 
 TIMEOUT_S = 2.0
-FRESH_MS = 2_000
+EXPLANATION_TTL_MS = 2_000
 """A reason is not asked for again within this time."""
-SEARCHED_TASKS = 20
-EXPLAINED_TASKS = 3
+MAX_SCANNED = 20
+MAX_EXPLAINED = 3
 MAX_RUNNING = 1_000
 
 
-async def read_details(client: AsyncClient, status: Status, before: Details) -> Details:
+async def read_details(client: AsyncClient, status: Status, previous: Details) -> Details:
     """Return the details of a status, or `before` if the leader does not answer. The next status then says why."""
     if status.read.stale:
-        return before
+        return previous
 
-    async def explained(job_id: str) -> tuple[Explanation, ...]:
-        known = before.waiting.get(job_id)
-        if known and 0 <= now_ms(status.read) - now_ms(known[0].read) < FRESH_MS:
-            return known
+    async def explain(job_id: str) -> tuple[Explanation, ...]:
+        cached = previous.waiting.get(job_id)
+        if cached and 0 <= now_ms(status.read) - now_ms(cached[0].read) < EXPLANATION_TTL_MS:
+            return cached
         try:
-            return tuple([await client.explain(one) for one in await _waiting_ids(client, status, job_id)])
+            return tuple([await client.explain(id_) for id_ in await _sample_pending(client, status, job_id)])
         except NotFound:  # it was deleted after the status
             return ()
 
@@ -39,18 +39,18 @@ async def read_details(client: AsyncClient, status: Status, before: Details) -> 
             if status.needs_memory or status.needs_gpus:
                 running = client.tasks(states="running", limit=MAX_RUNNING)
                 needs = {task.task_id: task.needs async for task in running if task.needs}
-            me = before.user or (await client.whoami()).owner
-            return Details(me, {job_id: await explained(job_id) for job_id in job_ids}, needs)
+            user = previous.user or (await client.whoami()).owner
+            return Details(user, {job_id: await explain(job_id) for job_id in job_ids}, needs)
     except (TimeoutError, Unavailable):
-        return before
+        return previous
 
 
-async def _waiting_ids(client: AsyncClient, status: Status, job_id: str) -> list[str]:
+async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> list[str]:
     """Return a waiting task of a job; without `job_id`, some waiting tasks that belong to no job."""
-    found = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
+    task_ids = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
     for newest_first in (False, True):
-        if not found:
-            limit = 1 if job_id else SEARCHED_TASKS
+        if not task_ids:
+            limit = 1 if job_id else MAX_SCANNED
             tasks = client.tasks(states="pending", job_id=job_id, limit=limit, newest_first=newest_first)
-            found = [task.task_id async for task in tasks if job_id or not task.job_id]
-    return found[: 1 if job_id else EXPLAINED_TASKS]
+            task_ids = [task.task_id async for task in tasks if job_id or not task.job_id]
+    return task_ids[: 1 if job_id else MAX_EXPLAINED]

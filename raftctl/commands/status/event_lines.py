@@ -26,9 +26,9 @@ def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
             console.print(raft_events.render_event(event), soft_wrap=True)
 
 
-def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, shown: Sequence[RaftEvent]) -> None:
+def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, events: Sequence[RaftEvent]) -> None:
     """Say on stderr which nodes do not answer, and which events are not known any more."""
-    for note in raft_events.describe_gaps(update, shown):
+    for note in raft_events.describe_gaps(update, events):
         output.notify(options, note)
 
 
@@ -38,8 +38,8 @@ class EventPrinter:
     Args:
         client: reads the changes.
         ids: print only changes of these tasks and jobs; empty means all.
-        tail: until `end_tail` is called, print nothing and keep the last ones, at most this many; None prints all.
-        shows_leader: whether to print which node leads, at the beginning and when another node leads.
+        tail: until `flush_tail` is called, print nothing and keep the last ones, at most this many; None prints all.
+        show_leader: whether to print which node leads, at the beginning and when another node leads.
     """
 
     def __init__(
@@ -49,64 +49,64 @@ class EventPrinter:
         ids: Sequence[str],
         tail: int | None,
         *,
-        shows_leader: bool,
+        show_leader: bool,
     ) -> None:
         self._options = options
         self._client = client
         self._ids = set(ids)
         # The cluster selects the changes of one task or job. For several, it sends all changes.
-        self._about = {"job_id" if is_job(ids[0]) else "task_id": ids[0]} if len(ids) == 1 else {}
-        self._shows_leader = shows_leader
-        self.earlier: deque[RaftEvent] = deque()
+        self._filter = {"job_id" if is_job(ids[0]) else "task_id": ids[0]} if len(ids) == 1 else {}
+        self._show_leader = show_leader
+        self.raft_backlog: deque[RaftEvent] = deque()
         """Raft events to print between the changes, sorted by time."""
-        self._kept: deque[Change | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
+        self._tail: deque[Change | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
 
-    async def show_changes(self, from_index: int, to_index: int, *, warns: bool = False) -> None:
+    async def print_changes(self, from_index: int, to_index: int, *, warn_on_gap: bool = False) -> None:
         """Print the changes of these log entries; with `to_index` 0, continue until cancelled.
 
         Args:
-            warns: whether to say that the first changes are not kept any more.
+            warn_on_gap: whether to say that the first changes are not kept any more.
         """
-        stream = self._client.watch(from_index=from_index, to_index=to_index, **self._about)
+        stream = self._client.watch(from_index=from_index, to_index=to_index, **self._filter)
         async with aclosing(stream) as batches:
             async for batch in batches:
-                if batch.gap and warns:
+                if batch.gap and warn_on_gap:
                     output.notify(
                         self._options, "note: the first changes are missing: the cluster no longer keeps them"
                     )
                 if batch.interruption is not None:
                     output.notify(self._options, f"{batch.interruption}: connecting to another node")
                 for change in batch.changes:
-                    if self._is_shown(change):
-                        self.show_earlier(change.time_ms or 0)
+                    if self._matches(change):
+                        self.flush_raft_events(change.time_ms or 0)
                         self._print(change)
 
-    def _is_shown(self, change: Change) -> bool:
+    def _matches(self, change: Change) -> bool:
         if change.change == "leader":
-            return self._shows_leader and not self._ids
+            return self._show_leader and not self._ids
         if len(self._ids) <= 1:
             return True
         if change.task is None:
             return change.message in self._ids  # the message of a change of a job is its id
         return change.task.task_id in self._ids or change.task.job_id in self._ids
 
-    def show_earlier(self, until_ms: float = math.inf) -> None:
+    def flush_raft_events(self, until_ms: float = math.inf) -> None:
         """Print the Raft events up to this time."""
-        while self.earlier and self.earlier[0].at_ms <= until_ms:
-            self._print(self.earlier.popleft())
+        while self.raft_backlog and self.raft_backlog[0].at_ms <= until_ms:
+            self._print(self.raft_backlog.popleft())
 
-    def end_tail(self) -> None:
+    def flush_tail(self) -> None:
         """Print what was kept, and from now on everything at once."""
-        kept, self._kept = self._kept, None
-        for one in kept or ():
-            self._print(one)
+        tail, self._tail = self._tail, None
+        for event in tail or ():
+            self._print(event)
 
-    def _print(self, one: Change | RaftEvent) -> None:
-        if self._kept is not None:
-            self._kept.append(one)
-        elif isinstance(one, RaftEvent):
-            print_events(self._options, (one,))
+    def _print(self, event: Change | RaftEvent) -> None:
+        if self._tail is not None:
+            self._tail.append(event)
+        elif isinstance(event, RaftEvent):
+            print_events(self._options, (event,))
         elif self._options.for_scripts:
-            output.write_json_line(data.dump_change(one))
+            output.write_json_line(data.dump_change(event))
         else:
-            output.make_console().print(status.render_change(one), soft_wrap=True)
+            output.make_console().print(status.render_change(event), soft_wrap=True)

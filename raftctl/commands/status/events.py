@@ -55,28 +55,28 @@ async def events(
     output.require_streamable(options)
     ids = await resolve_ids(client, [job], IdKind.JOBS) if job else []
     ids += await resolve_ids(client, [task], IdKind.ALL) if task else []
-    selects = from_index is not None or bool(ids)
+    is_filtered = from_index is not None or bool(ids)
     # Whether to print first what has happened so far, and to continue from there.
-    ends = not follow or not selects or tail is not None
-    last = (await client.status(recent_count=0)).commit_index if ends else 0
-    printer = EventPrinter(options, client, ids, tail, shows_leader=follow and selects)
-    if selects:
-        await printer.show_changes(from_index or 1, last, warns=from_index is not None)
-        printer.end_tail()
-        if follow and ends:
-            await printer.show_changes(last + 1, 0)
+    is_bounded = not follow or not is_filtered or tail is not None
+    last_index = (await client.status(recent_count=0)).commit_index if is_bounded else 0
+    printer = EventPrinter(options, client, ids, tail, show_leader=follow and is_filtered)
+    if is_filtered:
+        await printer.print_changes(from_index or 1, last_index, warn_on_gap=from_index is not None)
+        printer.flush_tail()
+        if follow and is_bounded:
+            await printer.print_changes(last_index + 1, 0)
         return
-    answer_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    async with aclosing(client.admin.watch_raft(follow=follow, answer_s=answer_s)) as updates:
-        first = await anext(updates)
-        warn_about_gaps(options, first, first.events)
-        printer.earlier = deque(first.events)
-        await printer.show_changes(1, last)
-        printer.show_earlier()
-        printer.end_tail()
+    timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    async with aclosing(client.admin.watch_raft(follow=follow, answer_s=timeout_s)) as updates:
+        initial = await anext(updates)
+        warn_about_gaps(options, initial, initial.events)
+        printer.raft_backlog = deque(initial.events)
+        await printer.print_changes(1, last_index)
+        printer.flush_raft_events()
+        printer.flush_tail()
         if follow:
             async with stop_when_stdout_closes(), task_group() as group:
-                group.create_task(printer.show_changes(last + 1, 0))
+                group.create_task(printer.print_changes(last_index + 1, 0))
                 async for update in updates:
                     warn_about_gaps(options, update, ())
                     print_events(options, update.events)

@@ -30,58 +30,62 @@ from raftctl.views import status as views
 from raftctl.views.history import History
 from raftctl.views.screen import render_screen
 
-LOOK_EVERY_S = 1.0
-LOOK_PAUSE_S = 0.5
-LOOK_TIMEOUT_S = 2.0
+IDLE_POLL_S = 1.0
+MIN_POLL_INTERVAL_S = 0.5
+POLL_TIMEOUT_S = 2.0
 
 
 @dataclass(slots=True)
-class _Watched:
+class _WatchState:
     """The latest status.
 
     Attributes:
-        view: the latest status, from the time `viewed_ms`.
+        view: the latest status, from the time `fetched_at_ms`.
         led: the last known leader, also while there is no leader.
         has_changed: set when changes arrive.
     """
 
     cluster: str
     view: ClusterView | None = None
-    viewed_ms: int = 0
+    fetched_at_ms: int = 0
     problem: str | None = None
-    led: str | None = None
+    last_leader: str | None = None
     has_changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def record_view(self, view: ClusterView) -> list[Text]:
         """Store a new status. Return a line for each change of the leader, the voters and the cut connections."""
-        before = self.view
-        self.view, self.viewed_ms, self.problem = view, now_ms(), None
-        texts = []
-        if before is not None:
-            texts = [self._about_leader(before, view), _about_voters(before, view)]
-            texts += [_about_cuts(view)] * (views.format_partition(before) != views.format_partition(view))
-        self.led = view.status.leader or self.led
-        return [views.render_notice(text, self.viewed_ms) for text in texts if text]
+        previous = self.view
+        self.view, self.fetched_at_ms, self.problem = view, now_ms(), None
+        notices = []
+        if previous is not None:
+            notices = [self._describe_leader(previous, view), _describe_quorum(previous, view)]
+            notices += [_describe_partition(view)] * (
+                views.format_partition(previous) != views.format_partition(view)
+            )
+        self.last_leader = view.status.leader or self.last_leader
+        return [views.render_notice(text, self.fetched_at_ms) for text in notices if text]
 
-    def _about_leader(self, before: ClusterView, view: ClusterView) -> str:
-        was, now = before.status.leader, view.status.leader
-        if now == was:
+    def _describe_leader(self, previous: ClusterView, view: ClusterView) -> str:
+        old, new = previous.status.leader, view.status.leader
+        if new == old:
             return ""
-        if now is None:
-            return f"{was} no longer leads, and there is no new leader yet"
-        how = " again" if now == self.led else f" after {self.led}" if self.led else ""
-        return f"{now} leads{how}, term {view.status.term}"
+        if new is None:
+            return f"{old} no longer leads, and there is no new leader yet"
+        suffix = (
+            " again" if new == self.last_leader else f" after {self.last_leader}" if self.last_leader else ""
+        )
+        return f"{new} leads{suffix}, term {view.status.term}"
 
 
-def _about_voters(before: ClusterView, view: ClusterView) -> str:
-    was, now = before.status.quorum, view.status.quorum
-    if (now.up, now.voters) == (was.up, was.voters):
+def _describe_quorum(previous: ClusterView, view: ClusterView) -> str:
+    old, new = previous.status.quorum, view.status.quorum
+    if (new.up, new.voters) == (old.up, old.voters):
         return ""
-    enough = now.up > now.voters // 2  # not `quorum.ok`, which is false while there is no leader
-    return f"{now.up} of {now.voters} voters are up{'' if enough else ': no quorum'}"
+    has_majority = new.up > new.voters // 2  # not `quorum.ok`, which is false while there is no leader
+    return f"{new.up} of {new.voters} voters are up{'' if has_majority else ': no quorum'}"
 
 
-def _about_cuts(view: ClusterView) -> str:
+def _describe_partition(view: ClusterView) -> str:
     """Return which nodes cannot reach each other, as a line for pipes and files."""
     return views.format_partition(view) or "healed: every node can reach every other"
 
@@ -89,46 +93,46 @@ def _about_cuts(view: ClusterView) -> str:
 async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
     """Show the status until the command is interrupted."""
     output.require_streamable(options)
-    watched = _Watched(client.heading)
+    state = _WatchState(client.heading)
     with ExitStack() as stack:
         display: _Display
         if options.for_scripts:
-            display = _Documents(watched)
+            display = _JsonDisplay(state)
         elif output.is_interactive():
-            display = _Picture(watched, client, stack.enter_context(AlternateScreen()))
+            display = _TerminalDisplay(state, client, stack.enter_context(AlternateScreen()))
         else:
-            display = _Lines(watched)
+            display = _LineDisplay(state)
         async with (
             stop_when_stdout_closes(),
-            background_task(_follow(client, watched, display)),
-            background_task(_poll_status(client, watched, display, stale=stale)),
+            background_task(_stream_changes(client, state, display)),
+            background_task(_poll_status(client, state, display, stale=stale)),
         ):
             await display.run()
 
 
-async def _follow(client: AsyncClient, watched: _Watched, display: _Display) -> None:
+async def _stream_changes(client: AsyncClient, state: _WatchState, display: _Display) -> None:
     async for batch in client.watch():
-        display.changed(batch)
-        watched.has_changed.set()
+        display.on_changes(batch)
+        state.has_changed.set()
 
 
-async def _poll_status(client: AsyncClient, watched: _Watched, display: _Display, *, stale: bool) -> None:
+async def _poll_status(client: AsyncClient, state: _WatchState, display: _Display, *, stale: bool) -> None:
     loop = asyncio.get_running_loop()
     while True:
-        asked_at = loop.time()
-        watched.has_changed.clear()
+        started_at = loop.time()
+        state.has_changed.clear()
         try:
-            view = await client.cluster_view(timeout_s=LOOK_TIMEOUT_S, stale=stale)
+            view = await client.cluster_view(timeout_s=POLL_TIMEOUT_S, stale=stale)
         except Unavailable as error:
-            watched.problem = error.message
-            await display.seen([])
+            state.problem = error.message
+            await display.on_status([])
         else:
-            await display.seen(watched.record_view(view))
-        pause_s = LOOK_PAUSE_S - (loop.time() - asked_at)
-        await asyncio.sleep(max(pause_s, 0))
+            await display.on_status(state.record_view(view))
+        delay_s = MIN_POLL_INTERVAL_S - (loop.time() - started_at)
+        await asyncio.sleep(max(delay_s, 0))
         try:
-            async with asyncio.timeout(LOOK_EVERY_S):
-                await watched.has_changed.wait()
+            async with asyncio.timeout(IDLE_POLL_S):
+                await state.has_changed.wait()
         except TimeoutError:
             continue
 
@@ -140,23 +144,23 @@ class _Display:
         """Return when the user has seen enough."""
         await asyncio.Event().wait()
 
-    def changed(self, batch: WatchBatch) -> None:
+    def on_changes(self, batch: WatchBatch) -> None:
         """Show changes of tasks and nodes that have just arrived."""
 
-    async def seen(self, lines: list[Text]) -> None:
+    async def on_status(self, lines: list[Text]) -> None:
         """Show a new status, or that there was no answer."""
 
 
-class _Lines(_Display):
+class _LineDisplay(_Display):
     """Prints a line for each change, for pipes, files and simple terminals."""
 
-    def __init__(self, watched: _Watched) -> None:
-        self._watched = watched
+    def __init__(self, state: _WatchState) -> None:
+        self._state = state
         self._console = output.make_console()
-        self._begun = False
-        self._problem: str | None = None
+        self._has_header = False
+        self._last_problem: str | None = None
 
-    def changed(self, batch: WatchBatch) -> None:
+    def on_changes(self, batch: WatchBatch) -> None:
         self._print([views.render_change(change) for change in batch.changes])
         if batch.interruption is not None:
             self._print([views.render_notice(f"{batch.interruption}: connecting to another node", now_ms())])
@@ -169,73 +173,73 @@ class _Lines(_Display):
         for line in lines:
             self._console.print(line, soft_wrap=True)
 
-    async def seen(self, lines: list[Text]) -> None:
-        if self._watched.view is not None and not self._begun:
-            self._begun = True
-            self._print([views.render_summary(self._watched.view, self._watched.cluster)])
-            if cut := views.format_partition(self._watched.view):
-                self._print([views.render_notice(cut, now_ms())])
-        if self._watched.problem != self._problem:
-            self._problem = self._watched.problem
-            if self._problem is not None:
-                self._print([views.render_notice(self._problem, now_ms())])
+    async def on_status(self, lines: list[Text]) -> None:
+        if self._state.view is not None and not self._has_header:
+            self._has_header = True
+            self._print([views.render_summary(self._state.view, self._state.cluster)])
+            if partition := views.format_partition(self._state.view):
+                self._print([views.render_notice(partition, now_ms())])
+        if self._state.problem != self._last_problem:
+            self._last_problem = self._state.problem
+            if self._last_problem is not None:
+                self._print([views.render_notice(self._last_problem, now_ms())])
         self._print(lines)
 
 
-class _Documents(_Display):
+class _JsonDisplay(_Display):
     """Prints the whole status as a line of JSON whenever it has changed, with the ``changes`` since the last line."""
 
-    def __init__(self, watched: _Watched) -> None:
-        self._watched = watched
-        self._before: dict[str, Any] | None = None
-        self._unseen: list[Change] = []
+    def __init__(self, state: _WatchState) -> None:
+        self._state = state
+        self._previous: dict[str, Any] | None = None
+        self._changes: list[Change] = []
 
-    def changed(self, batch: WatchBatch) -> None:
-        self._unseen += batch.changes
+    def on_changes(self, batch: WatchBatch) -> None:
+        self._changes += batch.changes
 
-    async def seen(self, lines: list[Text]) -> None:
-        if self._watched.view is None or self._watched.problem is not None:
+    async def on_status(self, lines: list[Text]) -> None:
+        if self._state.view is None or self._state.problem is not None:
             return
-        document = data.dump_status(self._watched.view, self._watched.cluster)
-        shape = _without_clocks(document)
-        if shape == self._before and not self._unseen:
+        document = data.dump_status(self._state.view, self._state.cluster)
+        stable = _strip_volatile(document)
+        if stable == self._previous and not self._changes:
             return
-        self._before = shape
-        document["changes"] = [data.dump_change(one) for one in self._unseen]
-        self._unseen.clear()
+        self._previous = stable
+        document["changes"] = [data.dump_change(change) for change in self._changes]
+        self._changes.clear()
         output.write_json_line(document)
 
 
-def _without_clocks(document: dict[str, Any]) -> dict[str, Any]:
+def _strip_volatile(document: dict[str, Any]) -> dict[str, Any]:
     """Return the status without values that change all the time. If only these have changed, no line is printed."""
-    clocks = ("elapsed_ms", "last_seen_ms", "lease_left_ms", "left_ms")
+    timers = ("elapsed_ms", "last_seen_ms", "lease_left_ms", "left_ms")
     counters = ("answered_by", "applied_index", "commit_index")
-    kept = {key: value for key, value in document.items() if key not in counters}
+    stable = {key: value for key, value in document.items() if key not in counters}
     for key in ("executing", "free_nodes", "away", "nodes", "jobs"):
-        kept[key] = [{k: v for k, v in row.items() if k not in clocks} for row in document[key]]
-    return kept
+        stable[key] = [{k: v for k, v in row.items() if k not in timers} for row in document[key]]
+    return stable
 
 
-class _Picture(_Display):
+class _TerminalDisplay(_Display):
     """Draws the status on a terminal, always in the same place. Elapsed times also advance between two answers."""
 
-    def __init__(self, watched: _Watched, client: AsyncClient, picture: AlternateScreen) -> None:
-        self._watched = watched
+    def __init__(self, state: _WatchState, client: AsyncClient, screen: AlternateScreen) -> None:
+        self._state = state
         self._client = client
-        self._picture = picture
+        self._screen = screen
         self._history = History()
         self._details = views.Details()
-        self._size = picture.console.size
+        self._size = screen.console.size
 
-    def changed(self, batch: WatchBatch) -> None:
+    def on_changes(self, batch: WatchBatch) -> None:
         now = now_ms()
         if batch.gap:
             self._history.record_gap(now)
         for change in batch.changes:
             self._history.record_change(change, now)
 
-    async def seen(self, lines: list[Text]) -> None:
-        if (view := self._watched.view) is not None and self._watched.problem is None:
+    async def on_status(self, lines: list[Text]) -> None:
+        if (view := self._state.view) is not None and self._state.problem is None:
             self._history.record_view(view, now_ms())
             self._details = await read_details(self._client, view.status, self._details)
         self._draw()
@@ -243,14 +247,14 @@ class _Picture(_Display):
     async def run(self) -> None:
         loop, keys = asyncio.get_running_loop(), asyncio.Queue[bytes]()
 
-        def on_signal(number: int) -> None:
-            if number != signal.SIGWINCH:
-                self._picture.pass_on(number)
+        def on_signal(signum: int) -> None:
+            if signum != signal.SIGWINCH:
+                self._screen.reraise_signal(signum)
             keys.put_nowait(b"")
 
-        for number in (signal.SIGWINCH, signal.SIGTSTP, signal.SIGTERM, signal.SIGQUIT):
-            loop.add_signal_handler(number, on_signal, number)
-        self._picture.on_keys = keys.put_nowait
+        for signum in (signal.SIGWINCH, signal.SIGTSTP, signal.SIGTERM, signal.SIGQUIT):
+            loop.add_signal_handler(signum, on_signal, signum)
+        self._screen.on_keys = keys.put_nowait
         while True:
             self._draw()
             with suppress(TimeoutError):
@@ -259,16 +263,16 @@ class _Picture(_Display):
                         return
 
     def _draw(self) -> None:
-        watched, size, now = self._watched, self._picture.console.size, now_ms()
-        if watched.view is None:
-            self._picture.show(
-                Text(watched.problem or "asking the nodes ...", "yellow" if watched.problem else "dim")
+        state, size, now = self._state, self._screen.console.size, now_ms()
+        if state.view is None:
+            self._screen.draw(
+                Text(state.problem or "asking the nodes ...", "yellow" if state.problem else "dim")
             )
             return
         if size != self._size:
             self._size = size
             self._history.widths.clear()
-        shown = (watched.view, self._details, self._history, watched.cluster, size, now)
-        self._picture.show(
-            Group(*render_screen(*shown, since_ms=max(0, now - watched.viewed_ms), problem=watched.problem))
+        args = (state.view, self._details, self._history, state.cluster, size, now)
+        self._screen.draw(
+            Group(*render_screen(*args, age_ms=max(0, now - state.fetched_at_ms), problem=state.problem))
         )

@@ -1,21 +1,21 @@
 /** What buttons do: they ask first if much is changed, and always say what has happened. */
 
-import { act } from './connection.js'
-import { find, link, write } from './elements.js'
-import { count, tasks } from './words.js'
+import { post } from './connection.js'
+import { byId, createLink, setText } from './elements.js'
+import { formatCount, formatTasks } from './words.js'
 
 const NOTICE_MS = 10_000
 const SLOW_MS = 1_000
-const IDS_AT_ONCE = 1_000
+const BATCH_SIZE = 1_000
 let timer = 0
-let done = () => {}
+let completionListener = () => {}
 
 /** Call a function after each request of a button. */
-export function whenDone(listener) { done = listener }
+export function onActionComplete(listener) { completionListener = listener }
 
 /** Show texts and links at the bottom of the window. An error stays until it is clicked or replaced. */
 function notify(parts, isError = false) {
-  const notice = find('notice')
+  const notice = byId('notice')
   clearTimeout(timer)
   notice.className = isError ? 'error' : ''
   notice.replaceChildren(...parts)
@@ -28,68 +28,68 @@ export function showError(error) {
   if (error.name !== 'AbortError') notify([error.message], true)
 }
 
-addEventListener('hashchange', () => { if (find('notice').className) notify([]) })
+addEventListener('hashchange', () => { if (byId('notice').className) notify([]) })
 
 /** Say that an answer is late, for example because no node leads. The next notice ends this. */
-function sayIfLate() {
+function scheduleWaitNotice() {
   notify([])
-  timer = setTimeout(() => find('notice').append('Waiting for the cluster…'), SLOW_MS)
+  timer = setTimeout(() => byId('notice').append('Waiting for the cluster…'), SLOW_MS)
 }
 
 /** Carry out the request of a button, and show what `send` returns. The button cannot be used meanwhile. */
-export async function attempt(button, send) {
+export async function runAction(button, send) {
   button.disabled = true
-  sayIfLate()
+  scheduleWaitNotice()
   await send().then(parts => notify(parts ?? []), showError)
   button.disabled = false
-  done()
+  completionListener()
 }
 
 /** Ask a question. Return whether the user has pressed the button with the text `yes`. */
-export async function confirmed(question, yes) {
+export async function askConfirmation(question, confirmLabel) {
   notify([])
-  const dialog = find('question')
-  write(find('question-text'), question)
-  write(find('yes'), yes)
+  const dialog = byId('confirm')
+  setText(byId('confirm-text'), question)
+  setText(byId('yes'), confirmLabel)
   dialog.returnValue = ''
-  find('yes').onclick = () => dialog.close('yes')
-  find('no').onclick = () => dialog.close()
+  byId('yes').onclick = () => dialog.close('yes')
+  byId('no').onclick = () => dialog.close()
   dialog.showModal()
   await new Promise(resolve => { dialog.onclose = resolve })
-  sayIfLate()
+  scheduleWaitNotice()
   return dialog.returnValue === 'yes'
 }
 
 /** Send ids in several requests if they are many. Return the answers. */
-async function inBatches(path, ids) {
-  const answers = []
-  for (let start = 0; start < ids.length; start += IDS_AT_ONCE) {
-    if (start) notify([`${count(start)} of ${count(ids.length)} done…`])
-    answers.push(await act(path, ids.slice(start, start + IDS_AT_ONCE)).catch(error => {
-      throw start ? new Error(`${count(start)} of ${count(ids.length)} were done; then: ${error.message}`) : error
+async function postInBatches(path, ids) {
+  const responses = []
+  for (let start = 0; start < ids.length; start += BATCH_SIZE) {
+    if (start) notify([`${formatCount(start)} of ${formatCount(ids.length)} done…`])
+    responses.push(await post(path, ids.slice(start, start + BATCH_SIZE)).catch(error => {
+      throw start ? new Error(`${formatCount(start)} of ${formatCount(ids.length)} were done; then: ${error.message}`) : error
     }))
   }
-  return answers
+  return responses
 }
 
 /** Cancel tasks and jobs. Return what to tell the user. */
 export async function cancel(ids) {
-  const total = (await inBatches('/cancel', ids)).reduce((sum, answer) => sum + answer.count, 0)
-  return [total ? `Cancelled ${tasks(total)}.` : 'Nothing was cancelled: it has ended already.']
+  const total = (await postInBatches('/cancel', ids)).reduce((sum, response) => sum + response.count, 0)
+  return [total ? `Cancelled ${formatTasks(total)}.` : 'Nothing was cancelled: it has ended already.']
 }
 
 /** Pause or resume a job. Return what to tell the user. */
 export async function setPaused(id, paused) {
-  const total = (await act(paused ? '/pause' : '/resume', [id])).count
-  return [paused ? `Paused ${tasks(total)}. Running tasks go on.` : `Resumed ${tasks(total)}.`]
+  const total = (await post(paused ? '/pause' : '/resume', [id])).count
+  return [paused ? `Paused ${formatTasks(total)}. Running tasks go on.` : `Resumed ${formatTasks(total)}.`]
 }
 
 /** Submit tasks and jobs again, and pass the id of the first new one to `open`. Return what to tell the user. */
 export async function retry(ids, open = () => {}) {
-  const made = (await inBatches('/retry', ids)).flat()
-  const revived = made.reduce((sum, one) => sum + one.revived, 0)
-  const note = made.findLast(one => one.note)?.note // a later retry may bring back what an earlier one has left out
-  const end = `${revived ? `, with ${tasks(revived)} that the failure had cancelled` : ''}.${note ? ` Note: ${note}` : ''}`
-  open(made[0].id)
-  return ids.length === 1 ? [`${ids[0]} runs again as `, link(made[0].id), end] : [`Submitted ${tasks(made.length)} again${end}`]
+  const retries = (await postInBatches('/retry', ids)).flat()
+  const revived = retries.reduce((sum, reply) => sum + reply.revived, 0)
+  const note = retries.findLast(reply => reply.note)?.note // a later retry may bring back what an earlier one has left out
+  const suffix = `${revived ? `, with ${formatTasks(revived)} that the failure had cancelled` : ''}.${note ? ` Note: ${note}` : ''}`
+  open(retries[0].id)
+  return ids.length === 1 ? [`${ids[0]} runs again as `, createLink(retries[0].id), suffix] : [`Submitted ${formatTasks(retries.length)} again${suffix}`]
 }

@@ -3,21 +3,21 @@
  * `recording.js` replaces this module, and exports the same names.
  */
 
-import { lines, texts as textsOf } from './streams.js'
+import { readLines, readText } from './streams.js'
 
 // Behind a proxy, the pages of several servers have one origin.
-const TOKEN = `token ${document.baseURI}`
+const TOKEN_KEY = `token ${document.baseURI}`
 let clockOffset = 0
-let offered = null // a token from the address. It replaces the stored one only if the server accepts it
+let candidateToken = null // a token from the address. It replaces the stored one only if the server accepts it
 
 /** Take a token out of the address. The addresses of tasks and jobs, such as #t17, are shorter. */
-function takeToken() {
+function extractToken() {
   if (!/^#[\w-]{22}$/.test(location.hash)) return
-  offered = location.hash.slice(1)
+  candidateToken = location.hash.slice(1)
   history.replaceState(null, '', location.pathname)
 }
-takeToken()
-addEventListener('hashchange', takeToken)
+extractToken()
+addEventListener('hashchange', extractToken)
 
 /** Whether the page shows the present, so that it can change the cluster, and ask for details. */
 export const isLive = true
@@ -30,41 +30,41 @@ export const speed = () => 1
 
 /** Send a request, and return the response. If it is refused, throw an error with the reason. */
 export async function request(path, options = {}) {
-  const token = offered ?? localStorage.getItem(TOKEN) ?? ''
+  const token = candidateToken ?? localStorage.getItem(TOKEN_KEY) ?? ''
   const response = await fetch(`.${path}`, { ...options, headers: { ...options.headers, 'x-raftctl-token': token } })
-  if (token === offered && (response.ok || response.status === 403)) {
-    offered = null
+  if (token === candidateToken && (response.ok || response.status === 403)) {
+    candidateToken = null
     if (!response.ok) return request(path, options)
-    localStorage.setItem(TOKEN, token)
+    localStorage.setItem(TOKEN_KEY, token)
   }
   if (response.ok) return response
   const [text, type] = [await response.text(), response.headers.get('content-type')]
   if (type?.startsWith('text/html')) throw new Error(`A proxy answers with error ${response.status}. Does \`raftctl dashboard\` run?`)
   if (type !== 'application/json') throw new Error(text)
-  const { message, try: next } = JSON.parse(text)
-  throw new Error(next ? `${message}; try: ${next}` : message)
+  const { message, try: hint } = JSON.parse(text)
+  throw new Error(hint ? `${message}; try: ${hint}` : message)
 }
 
 /** Return the answer to a question. */
 export const get = async (path, query = {}, signal) => (await request(`${path}?${new URLSearchParams(query)}`, { signal })).json()
 
 /** Ask the cluster to change something, and return its answer. */
-export const act = async (path, value = null) => (await request(path, { method: 'POST', body: JSON.stringify(value) })).json()
+export const post = async (path, value = null) => (await request(path, { method: 'POST', body: JSON.stringify(value) })).json()
 
 /** Return the rows of the tasks that match a filter, and whether there are more. `task_lists.py` describes both. */
 export const findTasks = (cluster, filter, signal) => get('/tasks', filter, signal)
 
 /** Return the body of a long response. Without this header, the proxy of Jupyter holds it back until its end. */
-const stream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body
+const openStream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body
 
 /** Yield the texts of a response as they arrive. */
-export async function* texts(path, signal) {
-  yield* textsOf(await stream(path, signal))
+export async function* streamText(path, signal) {
+  yield* readText(await openStream(path, signal))
 }
 
 /** Yield the messages of the server: first one with everything so far, then each change. */
-export async function* messages(signal) {
-  for await (const line of lines(await stream('/messages', signal))) {
+export async function* streamMessages(signal) {
+  for await (const line of readLines(await openStream('/messages', signal))) {
     const message = JSON.parse(line)
     clockOffset = message.now - Date.now()
     if (message.type !== 'alive') yield message

@@ -1,9 +1,9 @@
 /** What the Raft events of all nodes say about the past: who led, which nodes were away, and what to mark. */
 
-import { are, list } from './words.js'
+import { joinWithVerb, joinNames } from './words.js'
 
-const STOPS_LEADING = new Set(['heard_later_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
-const TOGETHER_MS = 1_000
+const STEP_DOWN_EVENTS = new Set(['heard_later_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
+const MERGE_WINDOW_MS = 1_000
 
 /**
  * Return the leaderships: {node, term, start, end}, oldest first. `end` is null if the node still leads.
@@ -12,109 +12,109 @@ const TOGETHER_MS = 1_000
  * notices this only after a while, but cannot commit anything. So its leadership ends with the cut, unless it was
  * connected again before the others had chosen a new leader.
  */
-export function leaderships(events, absences) {
-  const found = new Map()
-  for (const { event, node, peers, term, at_ms: at } of events) {
+export function findLeaderships(events, absences) {
+  const byTerm = new Map()
+  for (const { event, node, peers, term, at_ms: time } of events) {
     const leader = event === 'leads' ? node : event === 'follows' ? peers[0] : null
-    if (leader && !found.has(term)) found.set(term, { node: leader, term, start: at, end: null })
-    if (leader && event === 'leads') found.get(term).start = Math.min(at, found.get(term).start)
+    if (leader && !byTerm.has(term)) byTerm.set(term, { node: leader, term, start: time, end: null })
+    if (leader && event === 'leads') byTerm.get(term).start = Math.min(time, byTerm.get(term).start)
   }
-  const sorted = [...found.values()].sort((one, other) => one.term - other.term)
-  sorted.forEach((lead, position) => {
-    const next = sorted[position + 1]?.start ?? Infinity
-    const lost = absences.filter(one => one.node === lead.node && (one.why === 'down' || (one.end ?? Infinity) >= next))
-    const stopped = events.filter(one => one.node === lead.node && STOPS_LEADING.has(one.event))
-    const ends = [...lost.map(one => one.start), ...stopped.map(one => one.at_ms)].filter(at => at > lead.start)
+  const sorted = [...byTerm.values()].sort((a, b) => a.term - b.term)
+  sorted.forEach((tenure, index) => {
+    const next = sorted[index + 1]?.start ?? Infinity
+    const outages = absences.filter(absence => absence.node === tenure.node && (absence.cause === 'down' || (absence.end ?? Infinity) >= next))
+    const stepDowns = events.filter(event => event.node === tenure.node && STEP_DOWN_EVENTS.has(event.event))
+    const ends = [...outages.map(absence => absence.start), ...stepDowns.map(event => event.at_ms)].filter(time => time > tenure.start)
     const end = Math.min(next, ...ends)
-    lead.end = end === Infinity ? null : end
+    tenure.end = end === Infinity ? null : end
   })
   return sorted
 }
 
 /** Return when processes were down: {node, start, end, why}. `end` is null if the node is still down. */
-export function downtimes(events) {
-  const found = []
-  const open = new Map()
-  for (const { event, node, peers, at_ms: at } of events) {
+export function findDowntimes(events) {
+  const absences = []
+  const ongoing = new Map()
+  for (const { event, node, peers, at_ms: time } of events) {
     if (event === 'peer_ended') {
       for (const peer of peers) {
-        if (open.has(peer)) continue // several nodes notice it
-        const last = found.findLast(one => one.node === peer)
-        if (last && at - last.end < TOGETHER_MS) continue // this node has noticed it late
-        open.set(peer, { node: peer, start: at, end: null, why: 'down' })
-        found.push(open.get(peer))
+        if (ongoing.has(peer)) continue // several nodes notice it
+        const last = absences.findLast(absence => absence.node === peer)
+        if (last && time - last.end < MERGE_WINDOW_MS) continue // this node has noticed it late
+        ongoing.set(peer, { node: peer, start: time, end: null, cause: 'down' })
+        absences.push(ongoing.get(peer))
       }
-    } else if (event === 'started' && open.has(node)) {
-      open.get(node).end = at
-      open.delete(node)
+    } else if (event === 'started' && ongoing.has(node)) {
+      ongoing.get(node).end = time
+      ongoing.delete(node)
     }
   }
-  return found
+  return absences
 }
 
 /** Return when nodes were cut off from a majority of the voters, like `downtimes`. */
-export function cutOffs(events, voters) {
-  const found = []
-  const open = new Map()
-  const cuts = new Map(voters.map(node => [node, new Set()]))
-  for (const { event, node, peers, at_ms: at } of events) {
-    if (!cuts.has(node) || (event !== 'cut' && event !== 'healed')) continue
-    for (const peer of peers) event === 'cut' ? cuts.get(node).add(peer) : cuts.get(node).delete(peer)
-    const isCutOff = (voters.length - cuts.get(node).size) * 2 <= voters.length
-    if (isCutOff && !open.has(node)) {
-      open.set(node, { node, start: at, end: null, why: 'cut off' })
-      found.push(open.get(node))
-    } else if (!isCutOff && open.has(node)) {
-      open.get(node).end = at
-      open.delete(node)
+export function findPartitions(events, voters) {
+  const absences = []
+  const ongoing = new Map()
+  const blockedPeers = new Map(voters.map(node => [node, new Set()]))
+  for (const { event, node, peers, at_ms: time } of events) {
+    if (!blockedPeers.has(node) || (event !== 'cut' && event !== 'healed')) continue
+    for (const peer of peers) event === 'cut' ? blockedPeers.get(node).add(peer) : blockedPeers.get(node).delete(peer)
+    const isPartitioned = (voters.length - blockedPeers.get(node).size) * 2 <= voters.length
+    if (isPartitioned && !ongoing.has(node)) {
+      ongoing.set(node, { node, start: time, end: null, cause: 'cut off' })
+      absences.push(ongoing.get(node))
+    } else if (!isPartitioned && ongoing.has(node)) {
+      ongoing.get(node).end = time
+      ongoing.delete(node)
     }
   }
-  return found
+  return absences
 }
 
 /** Return the times without a leader: {start, end}. `end` is null if no node leads now. */
-export function gaps(leads) {
-  return leads.flatMap((one, position) => {
-    const next = leads[position + 1]
-    return one.end === null || next?.start === one.end ? [] : [{ start: one.end, end: next?.start ?? null }]
+export function findLeaderGaps(leaderships) {
+  return leaderships.flatMap((tenure, index) => {
+    const next = leaderships[index + 1]
+    return tenure.end === null || next?.start === tenure.end ? [] : [{ start: tenure.end, end: next?.start ?? null }]
   })
 }
 
 /** Return the marks across the timeline: {at, text, term}. Faults have no term. */
-export function marks(leads, absences) {
-  const found = leads.map(({ node, term, start }) => ({ at: start, text: `${node} leads, term ${term}`, term }))
-  const begins = absences.map(one => ({ ...one, at: one.start, does: one.why }))
-  const ends = absences.filter(one => one.end).map(one => ({ ...one, at: one.end, does: 'back' }))
-  const faults = [...begins, ...ends].sort((one, other) => one.at - other.at)
+export function buildMarkers(leaderships, absences) {
+  const markers = leaderships.map(({ node, term, start }) => ({ time: start, text: `${node} leads, term ${term}`, term }))
+  const onsets = absences.map(absence => ({ ...absence, time: absence.start, state: absence.cause }))
+  const recoveries = absences.filter(absence => absence.end).map(absence => ({ ...absence, time: absence.end, state: 'back' }))
+  const faults = [...onsets, ...recoveries].sort((a, b) => a.time - b.time)
   while (faults.length) {
-    const { at, does } = faults[0]
-    const same = faults.filter(one => one.does === does && one.at - at < TOGETHER_MS)
-    for (const one of same) faults.splice(faults.indexOf(one), 1)
-    const names = [...new Set(same.map(one => one.node))].sort()
-    found.push({ at, text: `${are(names)} ${does}`, term: null })
+    const { time, state } = faults[0]
+    const group = faults.filter(fault => fault.state === state && fault.time - time < MERGE_WINDOW_MS)
+    for (const fault of group) faults.splice(faults.indexOf(fault), 1)
+    const names = [...new Set(group.map(fault => fault.node))].sort()
+    markers.push({ time, text: `${joinWithVerb(names)} ${state}`, term: null })
   }
-  return found.sort((one, other) => one.at - other.at)
+  return markers.sort((a, b) => a.time - b.time)
 }
 
 /** Return the sentence about the nodes, and whether all is well. */
-export function summary({ leader, nodes, absences, isWorking, problem }) {
+export function summarizeHealth({ leader, nodes, absences, isWorking, problem }) {
   if (problem) return 'The cluster does not answer.'
-  const away = why => absences.filter(one => !one.end && one.why === why).map(one => one.node).sort()
-  const cutOff = away('cut off')
-  const paused = nodes.filter(one => one.health === 'paused').map(one => one.name).sort()
-  const down = [...new Set([...away('down'), ...nodes.filter(one => one.health !== 'up').map(one => one.name)])]
-    .filter(name => ![...cutOff, ...paused].includes(name) && nodes.some(one => one.name === name)).sort()
-  const voters = nodes.filter(one => one.role === 'voter')
-  const lost = voters.map(one => one.name).filter(name => [...down, ...paused].includes(name))
+  const listAbsent = cause => absences.filter(absence => !absence.end && absence.cause === cause).map(absence => absence.node).sort()
+  const partitioned = listAbsent('cut off')
+  const paused = nodes.filter(node => node.health === 'paused').map(node => node.name).sort()
+  const down = [...new Set([...listAbsent('down'), ...nodes.filter(node => node.health !== 'up').map(node => node.name)])]
+    .filter(name => ![...partitioned, ...paused].includes(name) && nodes.some(node => node.name === name)).sort()
+  const voters = nodes.filter(node => node.role === 'voter')
+  const lost = voters.map(node => node.name).filter(name => [...down, ...paused].includes(name))
   if (lost.length * 2 >= voters.length && lost.length) {
-    return `${are(lost)} ${down.length ? 'down' : 'paused'}. Without a majority, no node can lead, and no new task starts.`
+    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'paused'}. Without a majority, no node can lead, and no new task starts.`
   }
   if (!leader) {
     return `The nodes choose a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
   }
-  const goesOn = isWorking ? ', and the work goes on' : ''
-  if (down.length) return `${are(down)} down. ${leader} leads${goesOn}.`
-  if (paused.length) return `${are(paused)} paused. ${leader} leads${goesOn}.`
-  if (cutOff.length) return `${are(cutOff)} cut off. ${leader} leads${goesOn}.`
-  return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} leads.` : `${list([leader])} is up and leads.`
+  const progress = isWorking ? ', and the work goes on' : ''
+  if (down.length) return `${joinWithVerb(down)} down. ${leader} leads${progress}.`
+  if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} leads${progress}.`
+  if (partitioned.length) return `${joinWithVerb(partitioned)} cut off. ${leader} leads${progress}.`
+  return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} leads.` : `${joinNames([leader])} is up and leads.`
 }

@@ -1,6 +1,6 @@
 /** Creates and updates elements. All texts become text nodes, so that names of tasks cannot contain markup. */
 
-export const find = id => document.getElementById(id)
+export const byId = id => document.getElementById(id)
 
 /** Return a new element. `properties` are those of the DOM, such as className and onclick. */
 export function create(tag, properties = {}, ...children) {
@@ -10,7 +10,7 @@ export function create(tag, properties = {}, ...children) {
 }
 
 /** Change a text only if it is another one, so that screen readers do not read it again. */
-export function write(element, text) {
+export function setText(element, text) {
   if (element.textContent !== String(text)) element.textContent = text
 }
 
@@ -22,44 +22,44 @@ export function write(element, text) {
  * @param make returns a new element
  * @param fill writes an item into its element
  */
-export function showList(parent, items, key, make, fill) {
-  const known = new Map([...parent.children].map(child => [child.dataset.key, child]))
+export function renderList(parent, items, getKey, createChild, updateChild) {
+  const existing = new Map([...parent.children].map(child => [child.dataset.key, child]))
   let previous = null
   for (const item of items) {
-    const id = String(key(item))
-    let child = known.get(id)
-    known.delete(id)
+    const id = String(getKey(item))
+    let child = existing.get(id)
+    existing.delete(id)
     if (!child) {
-      child = make(item)
+      child = createChild(item)
       child.dataset.key = id
     }
-    const place = previous ? previous.nextSibling : parent.firstChild
-    if (place !== child) parent.insertBefore(child, place)
-    fill(child, item)
+    const anchor = previous ? previous.nextSibling : parent.firstChild
+    if (anchor !== child) parent.insertBefore(child, anchor)
+    updateChild(child, item)
     previous = child
   }
-  for (const child of known.values()) child.remove()
+  for (const child of existing.values()) child.remove()
 }
 
 /** Show the button below a list that leaves out this many rows, unless `showsAll`. `noun` is what one row shows. */
-export function showMoreButton(button, number, noun, showsAll) {
-  button.hidden = number <= 0
-  button.ariaExpanded = showsAll
-  write(button, showsAll ? `Show fewer ${noun}s` : `Show ${number} more ${noun}${number === 1 ? '' : 's'}`)
+export function renderMoreButton(button, count, noun, isExpanded) {
+  button.hidden = count <= 0
+  button.ariaExpanded = isExpanded
+  setText(button, isExpanded ? `Show fewer ${noun}s` : `Show ${count} more ${noun}${count === 1 ? '' : 's'}`)
 }
 
 /** Return a link to a task or job, such as t17. */
-export const link = id => create('a', { href: `#${id}`, textContent: id })
+export const createLink = id => create('a', { href: `#${id}`, textContent: id })
 
 /** Open a task or job, such as t17. Without an id, show all tasks. */
-export function go(id = '') {
+export function navigate(id = '') {
   if (location.hash.slice(1) !== id) history.pushState(null, '', id ? `#${id}` : location.pathname)
   dispatchEvent(new Event('hashchange'))
 }
 
 /** Return a table row that also works with the keyboard. */
-export function clickableRow(cells, onclick) {
-  const row = create('tr', { tabIndex: 0, onclick }, ...Array.from({ length: cells }, () => create('td')))
+export function createRow(cellCount, onclick) {
+  const row = create('tr', { tabIndex: 0, onclick }, ...Array.from({ length: cellCount }, () => create('td')))
   row.onkeydown = event => {
     if (event.target === row && (event.key === 'Enter' || event.key === ' ')) {
       event.preventDefault()

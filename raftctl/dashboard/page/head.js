@@ -1,37 +1,37 @@
 /** The head of the page: whether all is well, in one sentence and a few numbers. */
 
-import { summary } from './elections.js'
-import { create, find, showList, write } from './elements.js'
-import { count, duration } from './words.js'
+import { summarizeHealth } from './elections.js'
+import { create, byId, renderList, setText } from './elements.js'
+import { formatCount, formatDuration } from './words.js'
 
 /** The rate is that of this time until now. */
-export const RATE_MS = 10_000
+export const RATE_WINDOW_MS = 10_000
 
-export function showHead(cluster, connectionProblem) {
+export function renderHeader(cluster, connectionError) {
   const { state, leaderships } = cluster
-  write(find('error'), connectionProblem || cluster.problem)
+  setText(byId('error'), connectionError || cluster.problem)
   if (!state) return
   const { leader, nodes, absences, isWorking, problem } = cluster
-  write(find('sentence'), summary({ leader, nodes, absences, isWorking, problem }))
-  const [before, last] = leaderships.slice(-2)
-  const wasLost = leader && last && before.end && cluster.absence(before.node, before.end + 1)
-  const election = wasLost && last.start > before.end
-    ? ` The new leader was elected ${duration(last.start - before.end)} after ${before.node} was lost.` : ''
-  write(find('details'), `Cluster ${cluster.name}, term ${state.term}, ${count(state.log_entries)} log entries.${election}`)
-  const open = state.pending + state.running
-  document.title = `${cluster.name}: ${open ? `${count(open)} to do` : 'idle'}`
+  setText(byId('headline'), summarizeHealth({ leader, nodes, absences, isWorking, problem }))
+  const [previous, last] = leaderships.slice(-2)
+  const wasLost = leader && last && previous.end && cluster.findAbsence(previous.node, previous.end + 1)
+  const election = wasLost && last.start > previous.end
+    ? ` The new leader was elected ${formatDuration(last.start - previous.end)} after ${previous.node} was lost.` : ''
+  setText(byId('subtitle'), `Cluster ${cluster.name}, term ${state.term}, ${formatCount(state.log_entries)} log entries.${election}`)
+  const unfinished = state.pending + state.running
+  document.title = `${cluster.name}: ${unfinished ? `${formatCount(unfinished)} to do` : 'idle'}`
   const now = cluster.now()
-  const rate = cluster.attempts.endedBetween(now - RATE_MS, now) / RATE_MS * 1_000
-  const numbers = [
-    ['waiting', count(state.pending)], ['running', count(state.running)], ['succeeded', count(state.succeeded)],
-    ['failed', count(state.failed)], ...(state.cancelled ? [['cancelled', count(state.cancelled)]] : []),
+  const rate = cluster.attempts.countFinished(now - RATE_WINDOW_MS, now) / RATE_WINDOW_MS * 1_000
+  const stats = [
+    ['waiting', formatCount(state.pending)], ['running', formatCount(state.running)], ['succeeded', formatCount(state.succeeded)],
+    ['failed', formatCount(state.failed)], ...(state.cancelled ? [['cancelled', formatCount(state.cancelled)]] : []),
     ['ended per second', rate.toFixed(1)],
-    ...(state.free ?? []).map(([what, text]) => [`free ${what}`, text]),
+    ...(state.free ?? []).map(([resource, text]) => [`free ${resource}`, text]),
   ]
-  showList(find('numbers'), numbers, ([word]) => word,
-    ([word]) => create('div', {}, create('dt', { textContent: word }), create('dd')),
-    (element, [word, number]) => {
-      write(element.lastChild, number)
-      element.lastChild.className = word === 'failed' && state.failed ? 'bad' : ''
+  renderList(byId('stats'), stats, ([label]) => label,
+    ([label]) => create('div', {}, create('dt', { textContent: label }), create('dd')),
+    (element, [label, value]) => {
+      setText(element.lastChild, value)
+      element.lastChild.className = label === 'failed' && state.failed ? 'danger' : ''
     })
 }

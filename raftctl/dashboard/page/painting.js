@@ -1,20 +1,20 @@
 /** Draws the timeline: a lane for each slot, a bar for each attempt, and what happened to the nodes. */
 
-import { Look, jobColour, laneKey } from './attempts.js'
-import { clock, duration } from './words.js'
+import { Category, jobColour, laneKey } from './attempts.js'
+import { formatTime, formatDuration } from './words.js'
 
-const TOP = 42 // two rows of texts
-const FOOT = 26 // the times
-const RIGHT = 12
+const HEADER_HEIGHT = 42 // two rows of texts
+const AXIS_HEIGHT = 26 // the times
+const RIGHT_MARGIN = 12
 const LEADER_LINE = 5
-const NARROW = 2.5 // bars with fewer pixels are added up
+const MIN_BAR_WIDTH = 2.5 // bars with fewer pixels are added up
 const FONT = '12px Inter, system-ui, sans-serif'
 const TICKS_MS = [
   1, 2, 5, 10, 20, 50, 100, 200, 500, 1e3, 2e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5, 18e5, 36e5, 108e5, 216e5, 864e5,
 ]
 
 /** Return the values of a task, then without their names and directories, then the end, where they differ. */
-function shortForms(label) {
+function abbreviate(label) {
   const bare = label.replace(/\S*[=/](?=\S)/g, '')
   const stem = bare.replace(/(\.[a-z]\w*)+$/, '')
   return [label, label.replace(/\S+?=/g, ''), bare, stem, ...label.includes('=') ? [] : [12, 8, 5].map(length => `…${stem.slice(-length)}`)]
@@ -25,18 +25,18 @@ export function readColours() {
   const style = getComputedStyle(document.documentElement)
   const read = name => style.getPropertyValue(`--${name}`).trim()
   return {
-    ...Object.fromEntries(['panel', 'line', 'hover', 'text', 'soft', 'lost', 'failed'].map(name => [name, read(name)])),
+    ...Object.fromEntries(['panel', 'line', 'hover', 'text', 'muted', 'lost', 'failed'].map(name => [name, read(name)])),
     terms: [0, 1, 2].map(position => read(`term-${position}`)),
     jobs: [0, 1, 2, 3].map(position => read(`job-${position}`)),
-    looks: {
-      [Look.CANCELLED]: read('cancelled'), [Look.SUCCEEDED]: read('succeeded'), [Look.RUNNING]: read('running'),
-      [Look.LOST]: read('lost'), [Look.FAILED]: read('failed'),
+    categories: {
+      [Category.CANCELLED]: read('cancelled'), [Category.SUCCEEDED]: read('succeeded'), [Category.RUNNING]: read('running'),
+      [Category.LOST]: read('lost'), [Category.FAILED]: read('failed'),
     },
   }
 }
 
 /** Give a canvas the size of its place on the screen, and return what draws on it in CSS pixels. */
-export function prepare(canvas, height) {
+export function prepareCanvas(canvas, height) {
   const scale = devicePixelRatio || 1
   const width = canvas.clientWidth
   if (canvas.width !== Math.round(width * scale) || canvas.height !== Math.round(height * scale)) {
@@ -53,22 +53,22 @@ export function prepare(canvas, height) {
 }
 
 /** Return the width of the names at the left. */
-export const leftEdge = () => (innerWidth < 640 ? 34 : 132)
+export const gutterWidth = () => (innerWidth < 640 ? 34 : 132)
 
 /** Return the places of all lanes, and of the groups that belong to the nodes. */
-export function placeLanes(cluster) {
+export function layOutLanes(cluster) {
   const lanes = new Map()
   for (const { name, slots } of cluster.nodes) {
     for (let slot = 0; slot < slots; slot++) lanes.set(laneKey(name, slot), { node: name, slot })
   }
   for (const [key, rows] of cluster.attempts.lanes) {
-    if (!lanes.has(key)) lanes.set(key, { node: cluster.attempts.nodeOf(rows[0]), slot: cluster.attempts.slot[rows[0]] })
+    if (!lanes.has(key)) lanes.set(key, { node: cluster.attempts.nodeName(rows[0]), slot: cluster.attempts.slot[rows[0]] })
   }
-  const sorted = [...lanes].map(([key, lane]) => ({ key, ...lane })).sort((one, other) =>
-    one.node.localeCompare(other.node, 'en', { numeric: true }) || one.slot - other.slot)
+  const sorted = [...lanes].map(([key, lane]) => ({ key, ...lane })).sort((a, b) =>
+    a.node.localeCompare(b.node, 'en', { numeric: true }) || a.slot - b.slot)
   const height = Math.max(2, Math.min(innerWidth < 640 ? 12 : 18, Math.floor(360 / Math.max(1, sorted.length))))
   const groups = new Map()
-  let y = TOP
+  let y = HEADER_HEIGHT
   for (const lane of sorted) {
     if (!groups.has(lane.node)) {
       if (groups.size) y += height > 12 ? 9 : 7
@@ -80,24 +80,24 @@ export function placeLanes(cluster) {
     y += height
     groups.get(lane.node).height += height
   }
-  return { lanes: sorted, groups, bottom: y + 3, height: y + FOOT }
+  return { lanes: sorted, groups, bottom: y + 3, height: y + AXIS_HEIGHT }
 }
 
-export class Painting {
+export class TimelineRenderer {
   /**
    * @param view which time is shown: {from, to}
    * @param chosenJob the number of the job that is highlighted, or 0
    */
-  constructor(canvas, cluster, view, colours, chosenJob) {
-    Object.assign(this, { cluster, view, colours, chosenJob })
-    this.places = placeLanes(cluster)
-    this.context = prepare(canvas, this.places.height)
-    this.left = leftEdge()
-    this.width = Math.max(1, Math.round(canvas.clientWidth - this.left - RIGHT))
+  constructor(canvas, cluster, view, colours, selectedJob) {
+    Object.assign(this, { cluster, view, colours, selectedJob })
+    this.layout = layOutLanes(cluster)
+    this.context = prepareCanvas(canvas, this.layout.height)
+    this.left = gutterWidth()
+    this.width = Math.max(1, Math.round(canvas.clientWidth - this.left - RIGHT_MARGIN))
     this.scale = this.width / (view.to - view.from)
     this.now = cluster.now()
-    this.unnamed = new Set() // the tasks whose bars have room for a title that is not known
-    this.stripes = stripes(this.context, colours.lost)
+    this.untitled = new Set() // the tasks whose bars have room for a title that is not known
+    this.stripes = createHatching(this.context, colours.lost)
   }
 
   x(time) { return this.left + (time - this.view.from) * this.scale }
@@ -109,75 +109,75 @@ export class Painting {
   }
 
   draw() {
-    const { context, places } = this
-    this.drawTimes()
+    const { context, layout } = this
+    this.drawAxis()
     context.save()
     context.beginPath()
-    context.rect(this.left, 0, this.width + RIGHT, places.height)
+    context.rect(this.left, 0, this.width + RIGHT_MARGIN, layout.height)
     context.clip()
     this.drawGaps()
     this.drawLeaders()
     this.drawAbsences()
-    for (const lane of places.lanes) this.drawLane(lane)
-    this.drawAbsenceTexts()
-    this.drawMarks()
+    for (const lane of layout.lanes) this.drawLane(lane)
+    this.drawAbsenceLabels()
+    this.drawMarkers()
     context.restore()
     this.drawNames()
   }
 
   termColour(term) { return this.colours.terms[this.cluster.termColour(term)] }
 
-  drawTimes() {
-    const { context, colours, places: { bottom }, view } = this
-    const tick = TICKS_MS.find(one => one * this.scale > 90) ?? TICKS_MS.at(-1)
+  drawAxis() {
+    const { context, colours, layout: { bottom }, view } = this
+    const tick = TICKS_MS.find(ms => ms * this.scale > 90) ?? TICKS_MS.at(-1)
     context.textAlign = 'center'
     for (let time = Math.ceil(view.from / tick) * tick; time <= view.to; time += tick) {
       const x = Math.round(this.x(time)) + 0.5
       context.fillStyle = colours.line
-      context.fillRect(x, TOP - 4, 1, bottom - TOP + 8)
-      context.fillStyle = colours.soft
-      const text = tick < 1000 ? `${clock(time).slice(3)}.${String(new Date(time).getMilliseconds()).padStart(3, '0')}` : clock(time)
+      context.fillRect(x, HEADER_HEIGHT - 4, 1, bottom - HEADER_HEIGHT + 8)
+      context.fillStyle = colours.muted
+      const text = tick < 1000 ? `${formatTime(time).slice(3)}.${String(new Date(time).getMilliseconds()).padStart(3, '0')}` : formatTime(time)
       if (x > this.left + 20 && x < this.left + this.width - 20) context.fillText(text, x, bottom + 14)
     }
   }
 
   drawGaps() {
-    const { context, colours, places: { bottom } } = this
+    const { context, colours, layout: { bottom } } = this
     context.fillStyle = colours.text
     context.globalAlpha = 0.1
     for (const gap of this.cluster.gaps) {
       const [x, width] = this.span(gap.start, gap.end)
-      if (width > 0) context.fillRect(x, TOP - 4, Math.max(1, width), bottom - TOP + 4)
+      if (width > 0) context.fillRect(x, HEADER_HEIGHT - 4, Math.max(1, width), bottom - HEADER_HEIGHT + 4)
     }
     context.globalAlpha = 1
   }
 
   drawLeaders() {
-    for (const one of this.cluster.leaderships) {
-      const group = this.places.groups.get(one.node)
-      const [x, width] = this.span(one.start, one.end)
+    for (const tenure of this.cluster.leaderships) {
+      const group = this.layout.groups.get(tenure.node)
+      const [x, width] = this.span(tenure.start, tenure.end)
       if (!group || width <= 0) continue
-      this.context.fillStyle = this.termColour(one.term)
+      this.context.fillStyle = this.termColour(tenure.term)
       this.context.fillRect(x, group.top, Math.max(2, width), LEADER_LINE - 1)
     }
   }
 
   drawAbsences() {
     this.context.fillStyle = this.colours.hover
-    for (const one of this.cluster.absences) {
-      const group = this.places.groups.get(one.node)
-      const [x, width] = this.span(one.start, one.end)
+    for (const absence of this.cluster.absences) {
+      const group = this.layout.groups.get(absence.node)
+      const [x, width] = this.span(absence.start, absence.end)
       if (group && width > 0) this.context.fillRect(x, group.top + LEADER_LINE, width, group.height - LEADER_LINE)
     }
   }
 
-  drawAbsenceTexts() {
+  drawAbsenceLabels() {
     const { context, colours } = this
     context.textAlign = 'right'
-    for (const one of this.cluster.absences) {
-      const group = this.places.groups.get(one.node)
-      const [x, width] = this.span(one.start, one.end)
-      const text = `${one.why} ${duration((one.end ?? this.now) - one.start)}`
+    for (const absence of this.cluster.absences) {
+      const group = this.layout.groups.get(absence.node)
+      const [x, width] = this.span(absence.start, absence.end)
+      const text = `${absence.cause} ${formatDuration((absence.end ?? this.now) - absence.start)}`
       const textWidth = context.measureText(text).width
       if (!group || width < textWidth + 16) continue
       const right = x + width - 8
@@ -196,81 +196,81 @@ export class Painting {
     const { attempts } = this.cluster
     const { from, to } = this.view
     const rows = attempts.lanes.get(lane.key) ?? []
-    const narrow = new Narrow(this.width)
-    const isAway = Boolean(this.cluster.absence(lane.node, this.now))
-    for (let position = firstVisible(attempts, rows, from); position < rows.length; position++) {
+    const bins = new PixelBins(this.width)
+    const isAway = Boolean(this.cluster.findAbsence(lane.node, this.now))
+    for (let position = findFirstVisible(attempts, rows, from); position < rows.length; position++) {
       const row = rows[position]
       if (attempts.started[row] > to) break
       const start = (attempts.started[row] - from) * this.scale
-      const end = (attempts.endOf(row, this.now) - from) * this.scale
+      const end = (attempts.endTime(row, this.now) - from) * this.scale
       if (end < 0) continue
       // The cluster declares an attempt lost only when the lease of its node has ended. The picture shows it at once.
-      const look = isAway && attempts.isRunning(row) ? Look.LOST : attempts.look(row)
-      if (end - start < NARROW) narrow.add(start, end, look, attempts.job[row])
-      else this.drawBar(lane, row, start, end, look)
+      const category = isAway && attempts.isRunning(row) ? Category.LOST : attempts.category(row)
+      if (end - start < MIN_BAR_WIDTH) bins.add(start, end, category, attempts.job[row])
+      else this.drawBar(lane, row, start, end, category)
     }
-    narrow.draw(this, lane)
+    bins.draw(this, lane)
   }
 
-  colour(look, job) { return look === Look.SUCCEEDED ? this.colours.jobs[jobColour(job)] : this.colours.looks[look] }
+  colour(category, job) { return category === Category.SUCCEEDED ? this.colours.jobs[jobColour(job)] : this.colours.categories[category] }
 
-  opacity(job) { return this.chosenJob && job !== this.chosenJob ? 0.2 : 1 }
+  opacity(job) { return this.selectedJob && job !== this.selectedJob ? 0.2 : 1 }
 
-  drawBar(lane, row, start, end, look) {
+  drawBar(lane, row, start, end, category) {
     const { context, colours } = this
     const x = this.left + Math.max(0, start)
     const width = Math.min(this.width, end) - Math.max(0, start)
     const gap = lane.height > 6 ? 1 : 0
-    const inset = look === Look.FAILED || !gap ? 0 : 2 // failed ones are taller
+    const inset = category === Category.FAILED || !gap ? 0 : 2 // failed ones are taller
     const job = this.cluster.attempts.job[row]
     context.globalAlpha = this.opacity(job)
-    context.fillStyle = look === Look.LOST ? this.stripes : this.colour(look, job)
+    context.fillStyle = category === Category.LOST ? this.stripes : this.colour(category, job)
     context.beginPath()
     context.roundRect(x, lane.top + inset, Math.max(1, width - gap), lane.height - gap - inset, width > 5 && gap ? 2 : 0)
     context.fill()
-    if (look === Look.LOST && gap) {
+    if (category === Category.LOST && gap) {
       context.strokeStyle = colours.lost
       context.strokeRect(x + 0.5, lane.top + inset + 0.5, Math.max(1, width - 2), lane.height - inset - 2)
     } else if (width > 34 && lane.height > 14) {
-      this.drawTitle(row, x, width, lane, look)
+      this.drawTitle(row, x, width, lane, category)
     }
     context.globalAlpha = 1
   }
 
-  drawTitle(row, x, width, lane, look) {
+  drawTitle(row, x, width, lane, category) {
     const { attempts } = this.cluster
     const task = attempts.task[row]
-    if (!attempts.titles.has(task)) this.unnamed.add(task)
+    if (!attempts.titles.has(task)) this.untitled.add(task)
     const label = attempts.labels.get(task)
     // A number alone would be taken for a value, so an index is in brackets.
     const index = attempts.index[row] < 0 ? [] : [`[${attempts.index[row]}]`]
-    const texts = label ? shortForms(label) : [attempts.title(row), ...index]
-    const text = texts.find(one => this.context.measureText(one).width <= width - 10)
+    const labels = label ? abbreviate(label) : [attempts.title(row), ...index]
+    const text = labels.find(option => this.context.measureText(option).width <= width - 10)
     if (!text) return
     this.context.textAlign = 'left'
-    this.context.fillStyle = look === Look.RUNNING || look === Look.CANCELLED ? '#1c1e23' : '#fff'
+    this.context.fillStyle = category === Category.RUNNING || category === Category.CANCELLED ? '#1c1e23' : '#fff'
     this.context.fillText(text, x + 5, lane.top + lane.height / 2 + 1)
   }
 
   /** Draw faults in the upper row of texts, elections in the lower one. A text that would cover an earlier one is left out. */
-  drawMarks() {
-    const { context, colours, places: { bottom } } = this
-    const used = [-Infinity, -Infinity]
-    const texts = []
-    for (const mark of this.cluster.marks) {
-      const x = Math.round(this.x(mark.at))
+  drawMarkers() {
+    const { context, colours, layout: { bottom } } = this
+    const rowEnds = [-Infinity, -Infinity]
+    const labels = []
+    for (const marker of this.cluster.markers) {
+      const x = Math.round(this.x(marker.time))
       if (x < this.left - 1 || x > this.left + this.width) continue
-      const row = mark.term === null ? 0 : 1
-      context.fillStyle = row ? this.termColour(mark.term) : colours.text
+      const row = marker.term === null ? 0 : 1
+      context.fillStyle = row ? this.termColour(marker.term) : colours.text
       context.fillRect(x, 16 + row * 16, 1 + row, bottom - 16 - row * 16)
-      const width = context.measureText(mark.text).width
-      const start = x + width + 8 > this.left + this.width + RIGHT ? x - width - 10 : x + 5
-      if (start < used[row]) continue
-      used[row] = start + width + 8
-      texts.push([mark.text, start, 9 + row * 17, width])
+      const width = context.measureText(marker.text).width
+      const start = x + width + 8 > this.left + this.width + RIGHT_MARGIN ? x - width - 10 : x + 5
+      if (start < rowEnds[row]) continue
+      rowEnds[row] = start + width + 8
+      labels.push([marker.text, start, 9 + row * 17, width])
     }
     context.textAlign = 'left'
-    for (const [text, x, y, width] of texts) {
+    for (const [text, x, y, width] of labels) {
       context.fillStyle = colours.panel
       context.fillRect(x - 2, y - 8, width + 4, 16)
       context.fillStyle = colours.text
@@ -281,26 +281,26 @@ export class Painting {
   /** Write the names of the nodes, and their state at the right edge of the picture. */
   drawNames() {
     const { context, colours, cluster, view: { to } } = this
-    const leads = cluster.leaderships.findLast(one => one.start <= to && (!one.end || one.end > to))?.node
+    const leader = cluster.leaderships.findLast(tenure => tenure.start <= to && (!tenure.end || tenure.end > to))?.node
     context.textAlign = 'left'
-    for (const [name, group] of this.places.groups) {
+    for (const [name, group] of this.layout.groups) {
       const y = group.top + LEADER_LINE + (group.height - LEADER_LINE) / 2
-      const away = cluster.absence(name, to)
-      const node = cluster.nodes.find(one => one.name === name)
+      const absence = cluster.findAbsence(name, to)
+      const node = cluster.nodes.find(node => node.name === name)
       const isReady = !node || node.eligibility === 'ready'
       context.fillStyle = colours.text
-      context.font = `${name === leads ? '600 ' : ''}${FONT}`
+      context.font = `${name === leader ? '600 ' : ''}${FONT}`
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
-      context.fillStyle = away ? colours.failed : colours.soft
-      const text = away ? away.why : name === leads ? 'leads' : isReady ? '' : node.eligibility
+      context.fillStyle = absence ? colours.failed : colours.muted
+      const text = absence ? absence.cause : name === leader ? 'leads' : isReady ? '' : node.eligibility
       if (this.left > 100) context.fillText(text, 56, y)
     }
   }
 }
 
 /** Return the position of the first row that can be visible: the one before the first that starts later. */
-export function firstVisible(attempts, rows, from) {
+export function findFirstVisible(attempts, rows, from) {
   let low = 0
   let high = rows.length
   while (low < high) {
@@ -312,61 +312,61 @@ export function firstVisible(attempts, rows, from) {
 }
 
 /** Bars of a lane that are narrower than a few pixels. Each pixel gets the colour of its worst outcome. */
-class Narrow {
+class PixelBins {
   constructor(width) {
     this.width = width
-    this.covered = null
+    this.coverage = null
   }
 
-  add(start, end, look, job) {
-    this.covered ??= new Float32Array(this.width + 1)
+  add(start, end, category, job) {
+    this.coverage ??= new Float32Array(this.width + 1)
     this.worst ??= new Uint8Array(this.width + 1)
     this.jobs ??= new Float64Array(this.width + 1)
     const pixel = Math.min(this.width, Math.max(0, Math.floor(start)))
-    if (look >= this.worst[pixel]) this.jobs[pixel] = job
-    this.covered[pixel] += Math.max(0.12, end - start)
-    this.worst[pixel] = Math.max(this.worst[pixel], look)
+    if (category >= this.worst[pixel]) this.jobs[pixel] = job
+    this.coverage[pixel] += Math.max(0.12, end - start)
+    this.worst[pixel] = Math.max(this.worst[pixel], category)
   }
 
-  draw(painting, lane) {
-    if (!this.covered) return
-    const { context, left } = painting
+  draw(renderer, lane) {
+    if (!this.coverage) return
+    const { context, left } = renderer
     const inset = lane.height > 6 ? 2 : 0
     for (let pixel = 0; pixel <= this.width;) {
-      const look = this.worst[pixel]
-      const strength = shade(this.covered[pixel])
+      const category = this.worst[pixel]
+      const opacity = quantizeOpacity(this.coverage[pixel])
       const job = this.jobs[pixel]
       let end = pixel + 1
-      while (end <= this.width && this.worst[end] === look && this.jobs[end] === job && shade(this.covered[end]) === strength) end++
-      if (look && look !== Look.FAILED) {
-        context.fillStyle = painting.colour(look, job)
-        context.globalAlpha = strength * painting.opacity(job)
+      while (end <= this.width && this.worst[end] === category && this.jobs[end] === job && quantizeOpacity(this.coverage[end]) === opacity) end++
+      if (category && category !== Category.FAILED) {
+        context.fillStyle = renderer.colour(category, job)
+        context.globalAlpha = opacity * renderer.opacity(job)
         context.fillRect(left + pixel, lane.top + inset, end - pixel, lane.height - inset - 1)
       }
       pixel = end
     }
     context.globalAlpha = 1
-    context.fillStyle = painting.colours.failed
+    context.fillStyle = renderer.colours.failed
     for (let pixel = 0; pixel <= this.width; pixel++) {
-      if (this.worst[pixel] === Look.FAILED) context.fillRect(left + pixel - 0.5, lane.top, 2, lane.height - 1)
+      if (this.worst[pixel] === Category.FAILED) context.fillRect(left + pixel - 0.5, lane.top, 2, lane.height - 1)
     }
   }
 }
 
 /** Return the opacity of a pixel in one of four steps, so that equal neighbours can be drawn together. */
-const shade = covered => (covered ? Math.min(1, 0.25 + Math.ceil(covered * 3) * 0.25) : 0)
+const quantizeOpacity = coverage => (coverage ? Math.min(1, 0.25 + Math.ceil(coverage * 3) * 0.25) : 0)
 
-function stripes(context, colour) {
+function createHatching(context, colour) {
   const tile = document.createElement('canvas')
   tile.width = tile.height = 6
-  const painter = tile.getContext('2d')
-  painter.strokeStyle = colour
-  painter.lineWidth = 1.6
+  const tileContext = tile.getContext('2d')
+  tileContext.strokeStyle = colour
+  tileContext.lineWidth = 1.6
   for (const x of [-3, 3, 9]) {
-    painter.beginPath()
-    painter.moveTo(x - 3, 6)
-    painter.lineTo(x + 3, 0)
-    painter.stroke()
+    tileContext.beginPath()
+    tileContext.moveTo(x - 3, 6)
+    tileContext.lineTo(x + 3, 0)
+    tileContext.stroke()
   }
   return context.createPattern(tile, 'repeat')
 }

@@ -1,20 +1,20 @@
 /** Reads streams of bytes. */
 
 /** Yield the text of a stream as it arrives. */
-export async function* texts(stream) {
+export async function* readText(stream) {
   const reader = stream.pipeThrough(new TextDecoderStream()).getReader()
-  for (let part = await reader.read(); !part.done; part = await reader.read()) yield part.value
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) yield chunk.value
 }
 
 /** Yield the complete lines of a stream. */
-export async function* lines(stream) {
-  let unfinished = []
-  for await (const text of texts(stream)) {
-    const [end, ...more] = text.split('\n')
-    unfinished.push(end)
-    for (const start of more) {
-      yield unfinished.join('')
-      unfinished = [start]
+export async function* readLines(stream) {
+  let buffer = []
+  for await (const text of readText(stream)) {
+    const [end, ...rest] = text.split('\n')
+    buffer.push(end)
+    for (const start of rest) {
+      yield buffer.join('')
+      buffer = [start]
     }
   }
 }

@@ -1,47 +1,47 @@
 /** The strip below the timeline: the whole history, with busy slots as height, and failures and elections as marks. */
 
-import { Look } from './attempts.js'
-import { leftEdge, prepare } from './painting.js'
+import { Category } from './attempts.js'
+import { gutterWidth, prepareCanvas } from './painting.js'
 
 const HEIGHT = 40
-const BASE = 34
-const COLUMN = 3
-const COUNT_AGAIN_MS = 1_000
+const BASELINE = 34
+const BIN_WIDTH = 3
+const CACHE_TTL_MS = 1_000
 
-export class Strip {
+export class Minimap {
   /** @param moveTo called with the time that was clicked */
-  constructor(canvas, cluster, view, moveTo) {
+  constructor(canvas, cluster, view, onSeek) {
     Object.assign(this, { canvas, cluster, view })
     canvas.addEventListener('pointerdown', event => {
       const { from, scale } = this.extent()
-      moveTo(from + (event.offsetX - leftEdge()) / scale)
+      onSeek(from + (event.offsetX - gutterWidth()) / scale)
     })
   }
 
   /** Return the time of the whole history, and the pixels for each millisecond. */
   extent() {
-    const from = Math.min(this.cluster.attempts.first, this.view.from)
+    const from = Math.min(this.cluster.attempts.firstStart, this.view.from)
     const to = Math.max(this.view.to, this.cluster.lastChange())
-    return { from, to, scale: (this.canvas.clientWidth - leftEdge() - 12) / (to - from) }
+    return { from, to, scale: (this.canvas.clientWidth - gutterWidth() - 12) / (to - from) }
   }
 
   draw(colours) {
-    const context = prepare(this.canvas, HEIGHT)
-    const left = leftEdge()
+    const context = prepareCanvas(this.canvas, HEIGHT)
+    const left = gutterWidth()
     const { from, to, scale } = this.extent()
-    const { busy, failed, slots, counted } = this.#count(from, to, scale)
-    const width = Math.max(1, counted.width * scale - 0.6)
-    for (let column = 0; column < busy.length; column++) {
-      const x = left + (counted.from + column * counted.width - from) * scale
-      const height = Math.min(1, busy[column] / slots) * 26
-      context.fillStyle = colours.looks[Look.SUCCEEDED]
-      if (height) context.fillRect(x, BASE - height, width, height)
+    const { busy, failed, slots, bins } = this.#buildHistogram(from, to, scale)
+    const width = Math.max(1, bins.width * scale - 0.6)
+    for (let bin = 0; bin < busy.length; bin++) {
+      const x = left + (bins.from + bin * bins.width - from) * scale
+      const height = Math.min(1, busy[bin] / slots) * 26
+      context.fillStyle = colours.categories[Category.SUCCEEDED]
+      if (height) context.fillRect(x, BASELINE - height, width, height)
       context.fillStyle = colours.failed
-      if (failed[column]) context.fillRect(x, BASE, Math.max(2, width), 4)
+      if (failed[bin]) context.fillRect(x, BASELINE, Math.max(2, width), 4)
     }
     for (const { start, term } of this.cluster.leaderships) {
       context.fillStyle = colours.terms[this.cluster.termColour(term)]
-      if (start > from) context.fillRect(left + (start - from) * scale, 2, 1.5, BASE - 2)
+      if (start > from) context.fillRect(left + (start - from) * scale, 2, 1.5, BASELINE - 2)
     }
     const start = left + Math.max(0, (this.view.from - from) * scale)
     const end = left + (this.view.to - from) * scale
@@ -51,31 +51,31 @@ export class Strip {
     context.globalAlpha = 1
     context.fillRect(start, 0, 1, HEIGHT)
     context.fillRect(end - 1, 0, 1, HEIGHT)
-    context.fillStyle = colours.soft
+    context.fillStyle = colours.muted
     if (left > 100) context.fillText('busy slots', 16, 20)
   }
 
   /** Count the busy slots and the failures for each column, at most once a second: this looks at all attempts. */
-  #count(from, to, scale) {
+  #buildHistogram(from, to, scale) {
     const { attempts } = this.cluster
-    if (this.counts?.attempts === attempts && performance.now() - this.counts.at < COUNT_AGAIN_MS) return this.counts
-    const size = Math.max(1, Math.floor((to - from) * scale / COLUMN))
+    if (this.histogram?.attempts === attempts && performance.now() - this.histogram.builtAt < CACHE_TTL_MS) return this.histogram
+    const size = Math.max(1, Math.floor((to - from) * scale / BIN_WIDTH))
     const width = (to - from) / size
     const busy = new Float64Array(size)
     const failed = new Uint32Array(size)
     const now = this.cluster.now()
-    const columnOf = time => Math.max(0, Math.min(size - 1, Math.floor((time - from) / width)))
+    const toBin = time => Math.max(0, Math.min(size - 1, Math.floor((time - from) / width)))
     for (let row = 0; row < attempts.count; row++) {
       const start = attempts.started[row]
-      const end = attempts.endOf(row, now)
-      if (attempts.look(row) === Look.FAILED) failed[columnOf(end)]++
-      for (let column = columnOf(start); column <= columnOf(end); column++) {
-        const begin = from + column * width
-        busy[column] += Math.max(0, Math.min(end, begin + width) - Math.max(start, begin)) / width
+      const end = attempts.endTime(row, now)
+      if (attempts.category(row) === Category.FAILED) failed[toBin(end)]++
+      for (let bin = toBin(start); bin <= toBin(end); bin++) {
+        const binStart = from + bin * width
+        busy[bin] += Math.max(0, Math.min(end, binStart + width) - Math.max(start, binStart)) / width
       }
     }
     const slots = Math.max(1, this.cluster.nodes.reduce((sum, node) => sum + node.slots, 0), attempts.lanes.size)
-    this.counts = { attempts, at: performance.now(), busy, failed, slots, counted: { from, width } }
-    return this.counts
+    this.histogram = { attempts, builtAt: performance.now(), busy, failed, slots, bins: { from, width } }
+    return this.histogram
   }
 }

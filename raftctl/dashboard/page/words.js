@@ -3,10 +3,10 @@
 const clockFormat = new Intl.DateTimeFormat('en-GB', { timeStyle: 'medium' })
 
 /** Return a time of day: 05:52:40. */
-export const clock = time => clockFormat.format(time)
+export const formatTime = time => clockFormat.format(time)
 
 /** Return a duration in the largest fitting unit: 861 ms, 1.7 s, 13 s, 4 min. */
-export function duration(ms) {
+export function formatDuration(ms) {
   if (ms < 950) return `${Math.max(0, Math.round(ms))} ms`
   if (ms < 9_950) return `${(ms / 1_000).toFixed(1)} s`
   if (ms < 59_500) return `${Math.round(ms / 1_000)} s`
@@ -15,16 +15,16 @@ export function duration(ms) {
 }
 
 /** Return a number with separators: 12,000. */
-export const count = number => number.toLocaleString('en')
+export const formatCount = number => number.toLocaleString('en')
 
 /** Return a number of tasks: 1 task, 12,000 tasks. */
-export const tasks = number => `${count(number)} task${number === 1 ? '' : 's'}`
+export const formatTasks = number => `${formatCount(number)} task${number === 1 ? '' : 's'}`
 
 /** Return a date with its time: 26 Dec 2026, 05:52:40. */
-export const date = time => new Date(time).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+export const formatDate = time => new Date(time).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
 
 /** Return names as a list: n1, n2 and n3. */
-export const list = names => (names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`)
+export const joinNames = names => (names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`)
 
 /** Return the verb for these names: n1 is, n1 and n2 are. */
-export const are = names => `${list(names)} ${names.length > 1 ? 'are' : 'is'}`
+export const joinWithVerb = names => `${joinNames(names)} ${names.length > 1 ? 'are' : 'is'}`

@@ -63,7 +63,7 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
     seen = in_trouble("cut off", "executing")
-    text = drawn(status.render_nodes(seen, seen.status.nodes, since_ms=1_000), 80)
+    text = drawn(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
     assert "n2    cut off     -  t9 starts again in 3 s" in text
     assert "down" in drawn(status.render_status(in_trouble("down", "free"), "default", NOW))
 

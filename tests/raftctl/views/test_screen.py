@@ -136,7 +136,7 @@ def test_old_tables_name_no_leader_and_no_time_left() -> None:
 
 def test_times_advance_only_while_the_cluster_answers() -> None:
     for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
-        lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, since_ms=3_000, problem=problem)
+        lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, age_ms=3_000, problem=problem)
         assert time in lines[10]
         assert ("silent" if problem else "leader") in lines[4]
         assert ("has not answered for 3 s" in lines[0]) == bool(problem)
