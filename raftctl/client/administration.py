@@ -1,4 +1,4 @@
-"""``client.admin``: the methods for operators, such as those for members, nodes and settings."""
+"""The administration API, ``client.admin``: membership, nodes, settings and credentials."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from raftd.scheduler.state.resources import check_labels
 
 @validate_methods()
 class Administration:
-    """The methods for operators. A client has them as ``client.admin``.
+    """Cluster administration methods, available as ``client.admin``.
 
-    In all methods, `timeout_s` is how long to try, in seconds; None means the client's own timeout. `node` is the
-    name or the address of a node. All methods raise a `RaftdError` if no node answers in time.
+    Unless noted otherwise, `timeout_s` is the total timeout in seconds (None uses the client's), and `node` is a node
+    name or address. Methods raise a `RaftdError` if no node responds in time.
     """
 
     def __init__(self, sender: Sender) -> None:
@@ -33,12 +33,12 @@ class Administration:
     # --- members and leadership ---------------------------------------------------------------------------------------
 
     async def members(self, *, timeout_s: float | None = None) -> n.Membership:
-        """Return the members of the cluster, as the leader knows them.
+        """Return the cluster membership according to the leader.
 
-        Without a leader, the answer comes from the node that has applied the most log entries, and ``leads`` is False.
+        Without a leader, the node with the highest applied index responds, and ``leads`` is False.
 
         Raises:
-            NodeUnreachable: no node answers.
+            NodeUnreachable: no node responds.
         """
         limit_s = self._sender.resolve_timeout(timeout_s)
         results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
@@ -63,22 +63,22 @@ class Administration:
         replaces: str = "",
         timeout_s: float | None = None,
     ) -> int:
-        """Add a node to the cluster. Return the index of this change in the log. Idempotent.
+        """Add a member and return the log index of the change. Idempotent.
 
-        The node starts as a learner and becomes a voter when it has caught up.
+        The node joins as a learner and is promoted once it has caught up.
 
         Args:
             name: the new member's name.
-            store_id: the id of the node's data directory, as in its `NodeInfo`.
-            address: ``host:port`` where the node serves.
-            learner: whether the node stays a learner, which gets the log but has no vote.
-            replaces: a member that the cluster removes when the new one becomes a voter. If it is the only voter, it
-                stays: call `remove_member` afterwards.
+            store_id: its data directory's id, as in `NodeInfo`.
+            address: its ``host:port``.
+            learner: keep it a non-voting learner.
+            replaces: a member to remove when the new one is promoted. A sole voter is not removed automatically; call
+                `remove_member` afterwards.
 
         Raises:
-            Rejected: the change is not possible now, or another change is under way.
+            Rejected: the change is currently impossible, or another one is in progress.
             NodeNotFound: `replaces` is not a member.
-            OutcomeUnknown: the node that handled the request was lost; the change may still happen.
+            OutcomeUnknown: the node handling the request was lost; the change may still take effect.
         """
         request = admin.AddMemberRequest(
             name=name, store_id=store_id, address=address, learner=learner, replaces=replaces
@@ -86,53 +86,52 @@ class Administration:
         return (await self._sender.call_once(lambda s: s.admin.AddMember, request, timeout_s)).index
 
     async def promote_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
-        """Make a learner a voter as soon as it has caught up. Return the index of this change in the log.
+        """Promote a learner to voter once it has caught up, and return the log index of the change.
 
         Args:
-            name: the learner.
-            force: as for `remove_member`, for the member that the learner replaces.
+            name: the learner's name.
+            force: see `remove_member`; applies to the member being replaced.
 
         Raises:
             DeadlinePassed: the learner did not catch up in time.
-            RaftdError: the errors of `add_member`.
+            RaftdError: see `add_member`.
         """
         request = admin.PromoteMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.PromoteMember, request, timeout_s)).index
 
     async def remove_member(self, name: str, *, force: bool = False, timeout_s: float | None = None) -> int:
-        """Remove a member. Return the index of this change in the log.
+        """Remove a member and return the log index of the change.
 
-        The other voters first verify or fetch copies of all its blobs. No node can ever join the cluster with the
-        data directory of a removed member.
+        The other voters first verify or fetch replicas of its blobs. Its data directory can never rejoin the cluster.
 
         Args:
-            name: the member.
-            force: remove the member without this check. Blobs that only it has are lost.
-            timeout_s: includes the time for copying; `check_departure` has no such limit.
+            name: the member's name.
+            force: skip the replica check. Blobs stored only on this member are lost.
+            timeout_s: includes replication time. Use `check_departure` to replicate without a time limit.
 
         Raises:
-            InvalidChange: some of its blobs would have too few copies.
-            RaftdError: the errors of `add_member`.
+            InvalidChange: some of its blobs would be under-replicated.
+            RaftdError: see `add_member`.
         """
         request = admin.RemoveMemberRequest(name=name, force=force)
         return (await self._sender.call_once(lambda s: s.admin.RemoveMember, request, timeout_s)).index
 
     async def check_departure(self, name: str, successor: str = "") -> tuple[bool, int, int | None]:
-        """Let the other voters verify or fetch the blobs of a member that will leave, or that has left.
+        """Have the other voters verify or fetch the blobs of a decommissioning or removed member.
 
-        This returns after a second at most. Repeat it until the check is done. Delete the data directory of a removed
-        member only if no blob lacks copies then.
+        Returns within a second; poll until the check is done. Delete a removed member's data directory only if no blob
+        is under-replicated by then.
 
         Args:
-            name: the member.
-            successor: the node that replaces it, if any.
+            name: the member's name.
+            successor: its replacement, if any.
 
         Returns:
-            Whether the check is done; how many blobs of the member lack verified copies elsewhere; and at most how many
-            attempts have output that it could not hand over to the other voters (None if there was no hand-over).
+            Whether the check is done, the number of blobs without enough verified replicas elsewhere, and an upper
+            bound on the attempts whose output could not be handed off (None if there was no handoff).
 
         Raises:
-            InvalidChange: it is still a member, and some of its blobs would have too few copies without it.
+            InvalidChange: it is still a member, and removing it would leave blobs under-replicated.
         """
         request = admin.CheckDepartureRequest(name=name, successor=successor)
         response = await self._sender.call(lambda s: s.admin.CheckDeparture, request, None)
@@ -140,33 +139,33 @@ class Administration:
         return response.is_done, response.lacking_count, output_count
 
     async def transfer_leadership(self, target: str = "", *, timeout_s: float | None = None) -> n.Leadership:
-        """Make another voter the leader; return when it leads.
+        """Transfer leadership to another voter, wait for it to take over, and return the new leader and term.
 
         Args:
-            target: the voter's name; empty for the one with the most complete log.
+            target: the voter's name. Defaults to the most up-to-date voter.
 
         Raises:
             NodeNotFound, InvalidChange: the target is not a voter.
-            TransferFailed: the target did not become the leader; the old leader still leads.
+            TransferFailed: the target was not elected; the leader is unchanged.
         """
         request = admin.TransferLeadershipRequest(target=target)
         response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout_s)
         return n.Leadership(response.leader, response.term)
 
     async def why_no_leader(self) -> errors.RaftdError:
-        """Return, not raise, the error that explains why the cluster has no leader and what to do about it."""
+        """Diagnose why the cluster has no leader. The error, including its hint, is returned rather than raised."""
         return await diagnosis.explain(self._router, errors.NoLeader("no node leads", "raftctl raft status"))
 
-    # --- one node -----------------------------------------------------------------------------------------------------
+    # --- individual nodes ---------------------------------------------------------------------------------------------
 
     async def node_info(self, node: str, *, timeout_s: float | None = None) -> n.NodeInfo:
-        """Return the identity and state of a node, as the node reports them. Works without a leader.
+        """Return a node's self-reported identity and state. Works without a leader.
 
-        A worker must be given by its name. A member then asks it, because clients send their tokens only to members.
+        Specify workers by name. A member proxies the request, because clients only send their tokens to members.
 
         Raises:
             NodeNotFound: no node has this name.
-            NodeUnreachable: the node does not answer.
+            NodeUnreachable: the node does not respond.
         """
         limit_s, request = self._sender.resolve_timeout(timeout_s), admin.NodeInfoRequest()
         try:
@@ -177,18 +176,16 @@ class Administration:
         return wire.NODE_INFO.from_message(response)
 
     async def node_infos(self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S) -> dict[str, n.NodeInfo]:
-        """Return the `NodeInfo` of each known node that answers, by name."""
+        """Return the `NodeInfo` of every known, reachable node, keyed by name."""
         return (await probe.probe_all(self._router, timeout_s)).infos
 
     async def ask_all_nodes(
         self, *, timeout_s: float = timeouts.CLUSTER_PROBE_S
     ) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
-        """Return the `NodeInfo` of each member that answers, by name, and the names of the other members.
-
-        Members that this client did not know before are asked too.
+        """Discover all members; return the reachable ones' `NodeInfo` by name, and the unreachable ones' names.
 
         Raises:
-            NodeUnreachable: no node answers.
+            NodeUnreachable: no node responds.
         """
         results = await probe.probe_all(self._router, timeout_s)
         if not results.infos:
@@ -200,35 +197,34 @@ class Administration:
     def watch_raft(
         self, *, follow: bool = True, answer_s: float = timeouts.CLUSTER_PROBE_S
     ) -> AsyncGenerator[n.RaftUpdate, None]:
-        """Yield the elections, votes, cuts and other Raft events of all nodes. Works without a leader.
+        """Stream Raft events, such as elections, votes and partitions, from all nodes. Works without a leader.
 
-        The first update has all events that the nodes have kept. Later ones come at most five times a second.
+        The first update contains all retained events. At most five updates per second follow.
 
         Args:
-            follow: whether to continue with new events.
-            answer_s: how long to wait for the first answer of each node, in seconds.
+            follow: keep streaming new events.
+            answer_s: the timeout for each node's first response, in seconds.
 
         Raises:
-            NodeUnreachable: no node answers.
+            NodeUnreachable: no node responds.
         """
         return RaftWatcher(self._router, answer_s).watch(follow=follow)
 
     async def read_log(
         self, node: str, *, entry_count: int = 20, only_terms: bool = False, timeout_s: float | None = None
     ) -> n.NodeLog:
-        """Return the last entries in the log of one node. Works without a leader.
+        """Return the tail of a node's Raft log. Works without a leader.
 
         Args:
-            node: its name or address.
-            entry_count: how many entries, at most 500.
-            only_terms: leave out what the entries contain. This saves the node most of the work.
+            entry_count: the number of entries, at most 500.
+            only_terms: omit entry contents, which is much cheaper for the node.
         """
         request = admin.ReadLogRequest(entry_count=entry_count, only_terms=only_terms)
         response = await self._call_node(node, lambda s: s.admin.ReadLog, request, timeout_s)
         return wire.NODE_LOG.from_message(response)
 
     async def take_snapshot(self, node: str, *, timeout_s: float | None = None) -> n.SnapshotTaken:
-        """Make a node write a snapshot of its state now, and delete the log entries that the snapshot covers."""
+        """Make a node snapshot its state and compact its log. Return the snapshot's metadata."""
         request = admin.TakeSnapshotRequest()
         response = await self._call_node(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
         name = self._router.nodes.name_of(node) if ":" in node else node
@@ -243,39 +239,37 @@ class Administration:
         force: bool = False,
         timeout_s: float = IDLE_TIMEOUT_S,
     ) -> Checked:
-        """Write everything that the cluster has accepted to a file, while it works. Return what is in the file.
+        """Take an online backup of everything the cluster has accepted, and return a summary of its contents.
 
-        The file appears only when it is complete. Only its owner can read it, because it contains the environments of
-        tasks that have not ended, and so maybe passwords.
+        The file is created atomically. It is readable only by its owner, because the environments of unfinished tasks
+        may contain secrets.
 
         Args:
-            path: the file. An earlier backup of this cluster is replaced.
-            allow_missing: whether to go on if no node can send some of the inputs and results.
-            without_results: whether to leave out the results and files that ended tasks have returned, except those
-                that other tasks still need.
-            force: whether to replace any other file, too.
-            timeout_s: ask another node if one sends nothing for this many seconds.
+            path: the destination. An earlier backup of the same cluster is overwritten.
+            allow_missing: continue if some inputs or results are unavailable.
+            without_results: omit the results and output files of finished tasks, unless other tasks need them.
+            force: overwrite any existing file.
+            timeout_s: fail over to another node after this many seconds without data.
 
         Raises:
-            Rejected: the file exists, and is not a backup of this cluster.
-            BlobNotFound: no node can send some of the inputs or results.
+            Rejected: the file exists and is not a backup of this cluster.
+            BlobNotFound: some inputs or results are unavailable.
             OSError: the file cannot be written.
         """
         request = admin.BackupRequest(allow_missing=allow_missing, without_results=without_results)
         return await write_backup(self._router, Path(path), request, timeout_s, force=force)
 
-    # --- records that the whole cluster shares ------------------------------------------------------------------------
+    # --- replicated state ---------------------------------------------------------------------------------------------
 
     async def set_eligibility(
         self, node: str, eligibility: str, *, deadline_ms: int = 0, timeout_s: float | None = None
     ) -> int:
-        """Set whether a node gets new tasks. Return how many tasks still run on it.
+        """Set a node's scheduling eligibility, and return the number of tasks still running on it.
 
         Args:
-            node: its name.
+            node: the node's name.
             eligibility: ``ready``, ``cordoned`` or ``draining``.
-            deadline_ms: only for ``draining``: after this many milliseconds, tasks that still run return to the queue.
-                0 means never.
+            deadline_ms: when draining, requeue the remaining tasks after this many milliseconds; 0 means never.
 
         Raises:
             NodeNotFound: no node has this name.
@@ -291,31 +285,33 @@ class Administration:
         remove: Iterable[str] = (),
         timeout_s: float | None = None,
     ) -> dict[str, str]:
-        """Change the labels of a node. Return all its labels after the change.
+        """Update a node's labels and return the full set.
 
-        A node can also have labels from its own settings. A label that is set here overrides the node's own label with
-        the same name. If it is removed here, the node's own label is used again.
+        Args:
+            set_: labels to set. They override labels of the same name in the node's own configuration.
+            remove: label names to unset. The node's configured value, if any, applies again.
         """
         check_labels((set_ or {}).items())
         request = admin.SetLabelsRequest(node=node, set=dict(set_ or {}), remove=list(remove))
         return dict((await self._sender.call_once(lambda s: s.admin.SetLabels, request, timeout_s)).labels)
 
     async def declare_node_dead(self, node: str, *, timeout_s: float | None = None) -> None:
-        """Start the tasks of an unreachable node elsewhere at once. Nothing may run on that node any more.
+        """Reschedule an unreachable node's tasks immediately. You must ensure that nothing still runs there.
 
         Raises:
             NodeNotFound: no node has this name.
-            Rejected: the lease of the node has not expired.
+            Rejected: the node's lease has not expired.
         """
         await self._sender.call_once(
             lambda s: s.admin.DeclareDead, admin.DeclareDeadRequest(node=node), timeout_s
         )
 
     async def forget_node(self, node: str, *, force: bool = False, timeout_s: float | None = None) -> None:
-        """Delete the record of a node that is lost and is not a member.
+        """Delete the record of a lost node that is not a member.
 
         Args:
-            force: lock out the worker at once and for good, even if it is up. Its record stays until its lease ends.
+            force: ban the worker immediately and permanently, even if it is up. Its record remains until its lease
+                expires.
 
         Raises:
             NodeNotFound: no node has this name.
@@ -335,10 +331,10 @@ class Administration:
     async def set_settings(
         self, changes: Mapping[str, int], *, timeout_s: float | None = None
     ) -> tuple[n.Setting, ...]:
-        """Change replicated settings: either all of the changes are made, or none. Return all settings afterwards.
+        """Update replicated settings atomically, and return all settings.
 
         Raises:
-            InvalidRequest: a name is unknown, or a value is out of its bounds.
+            InvalidRequest: a name is unknown, or a value is out of range.
         """
         request = admin.SetSettingsRequest(changes=dict(changes))
         response = await self._sender.call_once(lambda s: s.admin.SetSettings, request, timeout_s)
@@ -347,15 +343,15 @@ class Administration:
     async def invite(
         self, name: str, role: str, *, duration_ms: int = 0, timeout_s: float | None = None
     ) -> str:
-        """Make a token for a person or for workers, and return it. The cluster stores only a digest of it.
+        """Create an invitation for a user or for workers, and return its token. The cluster stores only a digest.
 
         Args:
-            name: a name for the invitation.
+            name: the invitation's name.
             role: ``worker``, ``submitter``, ``viewer`` or ``operator``.
-            duration_ms: how long the token is valid; 0 means until it is withdrawn.
+            duration_ms: the token's lifetime; 0 means until it is revoked.
 
         Raises:
-            NameTaken: there is an invitation with this name.
+            NameTaken: an invitation with this name already exists.
         """
         request = admin.InviteRequest(name=name, role=role, duration_ms=duration_ms)
         return (await self._sender.call_once(lambda s: s.admin.Invite, request, timeout_s)).token
@@ -363,26 +359,26 @@ class Administration:
     async def uninvite(
         self, name: str, *, now: bool = False, timeout_s: float | None = None
     ) -> dict[str, int]:
-        """Withdraw an invitation: its token is not accepted any more, and its workers leave after their running tasks.
+        """Revoke an invitation. Its workers finish their running tasks and then leave.
 
         Args:
-            now: lock out its workers at once. Their tasks start elsewhere when their leases have ended.
+            now: ban its workers immediately. Their tasks are rescheduled when their leases expire.
 
         Returns:
-            The names of its workers, and how many tasks run on each.
+            The number of running tasks on each of its workers, keyed by name.
 
         Raises:
-            NotFound: there is no invitation with this name.
+            NotFound: no invitation has this name.
         """
         request = admin.UninviteRequest(name=name, now=now)
         response = await self._sender.call_once(lambda s: s.admin.Uninvite, request, timeout_s)
         return dict(sorted(response.workers.items()))
 
     async def renew_key(self, certificates: str = "", *, timeout_s: float | None = None) -> n.KeyRenewal:
-        """Take one step in replacing the signing key and the cluster's token, as ``cluster renew-key`` does.
+        """Advance the rotation of the signing key and cluster token by one step, as ``cluster renew-key`` does.
 
         Args:
-            certificates: empty to begin. Then those of the last answer, after the caller's join file has got them.
+            certificates: empty to start. Afterwards, those from the previous response, once saved to your join file.
         """
         request = admin.RenewKeyRequest(certificates=certificates)
         response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout_s)
@@ -398,12 +394,10 @@ class Administration:
             for row in response.invitations
         )
 
-    # --- how nodes are asked ------------------------------------------------------------------------------------------
-
     async def _call_node(
         self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout_s: float | None
     ) -> Res:
-        """Send a request to one node, without repeating it."""
+        """Send an RPC to one node, without retries."""
         limit_s = self._sender.resolve_timeout(timeout_s)
         return await self._router.call_node(
             await self._resolve_address(node, limit_s), method, request, limit_s

@@ -1,11 +1,11 @@
-"""The errors that the SDK raises, and the exit codes of ``raftctl`` commands that fail with them.
+"""SDK exceptions and the corresponding ``raftctl`` exit codes.
 
 ::
 
     RaftdError
-    ├── (the errors of nodes: see raftd.errors)
+    ├── (node errors: see raftd.errors)
     ├── Unavailable
-    │   ├── NodeUnreachable             no connection, or no answer in time                  exit 4
+    │   ├── NodeUnreachable             the connection failed or timed out                   exit 4
     │   ├── MajorityLost                also a NoQuorum                                      exit 4
     │   └── ClusterLost                 also a concurrent.futures.BrokenExecutor             exit 4
     ├── UnknownName                     also a NotFound                                      exit 3
@@ -14,7 +14,7 @@
     ├── WaitTimedOut                    the task continues                                   exit 124
     ├── ResultUnreadable                a result cannot be unpickled in this process         exit 1
     ├── ClientClosed                    the client was closed first; accepted tasks continue exit 1
-    ├── PathRefused                     a file of a task would leave the chosen directory    exit 1
+    ├── PathRefused                     an output file would escape its destination          exit 1
     └── BlobDamaged                     the bytes do not match the blob's digest             exit 1
 """
 
@@ -22,18 +22,18 @@ from __future__ import annotations
 
 from concurrent.futures import BrokenExecutor, CancelledError
 
-from raftd.errors import *  # noqa:F403  # the SDK raises the errors of nodes, too
+from raftd.errors import *  # noqa:F403  # the SDK also raises node errors
 from raftd.errors import ExitCode, NoQuorum, NotFound, RaftdError, Unavailable
 
 
 class NodeUnreachable(Unavailable):
-    """A node refuses the connection or does not answer in time."""
+    """A node refused the connection or timed out."""
 
     code = ""
 
 
 class MajorityLost(NoQuorum):
-    """The files of a majority of the voters are lost, so the cluster can never elect a leader again."""
+    """A majority of the voters have lost their data, so the cluster can never elect a leader again."""
 
     code = ""
 
@@ -55,28 +55,28 @@ class TaskCancelled(TaskFailed, CancelledError):
 
 
 class ClusterLost(Unavailable, BrokenExecutor):
-    """No node has answered for `unreachable_timeout_s` seconds, so all futures have failed. Tasks may continue."""
+    """The cluster was unreachable for `unreachable_timeout_s`, so all futures failed. Tasks may still be running."""
 
     code = ""
 
 
 class ResultUnreadable(RaftdError):
-    """The result or the exception of a call cannot be unpickled in this process."""
+    """A call's result or exception cannot be unpickled in this process."""
 
 
 class ClientClosed(RaftdError):
-    """The client was closed before the call ended. A call with a ``task_id`` continues; others may not run."""
+    """The client was closed before the call finished. A call with a ``task_id`` continues; others may not run."""
 
 
 class WaitTimedOut(RaftdError):
-    """A task, job or call did not end in time. The wait has ended, but the task, job or call continues."""
+    """Waiting for a task, job or call timed out. The work itself is not cancelled."""
 
     exit_code = ExitCode.WAIT_TIMED_OUT
 
 
 class PathRefused(RaftdError):
-    """A value or a file name from the cluster could lead out of the directory that the user has chosen."""
+    """A value or file name from the cluster could escape the destination directory."""
 
 
 class BlobDamaged(RaftdError):
-    """The received bytes of a blob do not match its digest."""
+    """A downloaded blob is corrupt: its content does not match its digest."""

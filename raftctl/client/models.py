@@ -1,7 +1,7 @@
-"""The values that the SDK takes and returns; those of the service ``Admin`` are in `nodes`.
+"""SDK request and response types. The administration API's types are in `nodes`.
 
-Each has the same fields as a message of ``protos/scheduler.proto``; `wire` converts them. Times are in milliseconds
-since 1970; None means "not yet" or "unknown".
+They mirror the messages in ``protos/scheduler.proto``; `wire` converts between the two. Timestamps are Unix
+milliseconds, and None means "not yet" or "unknown".
 """
 
 import time
@@ -37,13 +37,13 @@ __all__ = [
 
 ArrayRange = ArraySpec
 
-# Type checkers accept only Any as the default of a field with `Coerced`.
+# Type checkers only accept Any as the default of a `Takes` field.
 _EMPTY: Any = ()
 _NONE: Any = None
 
 
 class TaskState(StrEnum):
-    """The state of a task."""
+    """A task's lifecycle state."""
 
     UNKNOWN = "unknown"
     PENDING = "pending"
@@ -55,12 +55,12 @@ class TaskState(StrEnum):
 
     @property
     def terminal(self) -> bool:
-        """Whether a task in this state has ended."""
+        """Whether this state is final."""
         return self in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 
 
 class AttemptOutcome(StrEnum):
-    """How an attempt ended; RUNNING if it has not."""
+    """An attempt's outcome; RUNNING until it finishes."""
 
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -75,25 +75,23 @@ class AttemptOutcome(StrEnum):
 
 
 class Condition(StrEnum):
-    """How a task or job must end before the tasks that depend on it may start."""
+    """The outcome that a dependency must have for its dependents to start."""
 
-    OK = "ok"  # it must succeed; if it does not, the tasks that depend on it are cancelled
-    ANY = "any"  # it may succeed, fail or be cancelled
-    FAILED = (
-        "failed"  # it must fail or be cancelled; if it succeeds, the tasks that depend on it are cancelled
-    )
-    EACH = "each"  # between two arrays: each task waits only until the one with the same index has succeeded
+    OK = "ok"  # success; otherwise dependents are cancelled
+    ANY = "any"  # any outcome
+    FAILED = "failed"  # failure or cancellation; on success, dependents are cancelled
+    EACH = "each"  # between job arrays: each task waits for the task with the same index to succeed
 
 
 class OutputStream(StrEnum):
-    """One of the two output streams of a task."""
+    """A task's stdout or stderr."""
 
     STDOUT = "stdout"
     STDERR = "stderr"
 
 
 class Dependency(Record):
-    """A task (``t17``) or a job (``j3``) that must end before another task may start."""
+    """A task (``t17``) or job (``j3``) that must finish before its dependent starts."""
 
     id: str
     condition: Condition = Condition.OK
@@ -103,57 +101,54 @@ class Dependency(Record):
 
 
 class Submission(Record):
-    """A task to run, or with `array` a job of many tasks.
+    """The specification of a task or, with `array`, a job array.
 
     Attributes:
-        kind: the kind of task: ``shell``, ``sleep``, ...; see ``raftctl submit --help``.
-        args: its arguments, as a list or tuple; in an array, ``{}`` stands for the index.
+        kind: the task kind, such as ``shell`` or ``sleep``; see ``raftctl submit --help``.
+        args: a list or tuple of arguments. In a job array, ``{}`` expands to the index.
         payload: the task's standard input.
-        env: environment variables. Their values can be secrets: they are not in the log of the cluster or in any
-            answer.
-        name: shown in lists instead of the kind and the arguments. It cannot be a selector such as ``1`` or ``last``.
-        priority: tasks with a higher priority start first.
-        retries: how many times to run it again after an error or a timeout. A lost node does not count.
-        backoff: how long to wait before each retry; None means the cluster's default.
-        run_timeout_ms: how long one attempt may run; 0 means no limit.
-        queue_timeout_ms: how long it may wait for a free slot before its first attempt; 0 means no limit.
-        delay_ms: wait at least this long before starting.
-        after: tasks and jobs that must end before this task may start, such as ``"t1"`` or ``["t1", "j2:any"]``.
-        require: labels that its node must have.
-        slots: how many slots of one node it needs at the same time.
-        array: run one task for each index of an `ArrayRange`, or of a range such as ``range(3)``.
-        request_id: if two submissions have the same id, the cluster creates only one task. If this is empty, the client
-            creates an id.
-        owner: the user who submits it. This counts only with the cluster's token; otherwise see `Client.whoami`.
-        files: the files that the task reads, as `Client.upload_files` returns them: digests of blobs by file name. The
-            cluster keeps these blobs until the task has ended.
-        outputs: names and patterns of the files that the task returns, such as ``frame_*.png``. The task then runs in a
-            private directory, and the names are relative to it. If a pattern matches nothing, the task fails.
-        client: a name for the program that needs the task. The program must call `keep_alive` regularly; if it stops,
-            the cluster cancels the task. If this is empty, the task does not depend on a program.
-        cwd: the directory in which a program or function runs, or ``private`` for an empty one that is deleted
-            afterwards. By default, it is the current directory of this process, if the node has it.
-        inherit_env: names or patterns such as ``("API_KEY", "AWS_*")``. On other machines, programs and functions get
-            these environment variables of this process, too. Nodes on this machine always get all variables.
-        complete_output: keep the whole output until this program has read it with `logs(..., consume=True)`. If this
-            program reads slowly, the task waits. By default, a long output loses its middle.
-        inputs: files that earlier tasks return, such as ``("t17:model.bin", "j3:*.csv")``. The task starts when these
-            tasks have succeeded, and finds the files like those in `files`. Within a `Graph`, ``#0:model.bin`` is a
-            file of its first task. If several tasks return a file with the same name, each file is in a directory with
-            the index or the id of its task, such as ``7/out.csv``.
-        cpus: another name for `slots`.
-        mem: the memory that it needs, such as ``"8G"``. This is rounded up by at most an eighth. It fails if it uses
-            more.
-        gpus: how many GPUs it needs; 0.5 shares one. It finds them in ``CUDA_VISIBLE_DEVICES``.
-        limits: with ``{"db": 2}``, it starts only while fewer than 2 tasks with the limit ``db`` run in the cluster.
-        grace_ms: the time between SIGTERM and SIGKILL when it is stopped, at most 10 minutes; 0 means that of the node.
-        cron: makes it a schedule, which runs at these times, such as ``"30 2 * * *"``, until it is cancelled.
-        zone: the time zone of `cron`, such as ``"Europe/Berlin"``; by default that of this machine.
-        stdout, stderr: files on the node that get the whole output of a program, such as ``logs/{}.log``. A relative
-            path begins at the task's directory; the task fails if that is deleted afterwards.
-        replace: with `cron`, end your schedule with the same name, and take over its open run and its pause.
-        literal_braces: pass unknown braces in an array, such as ``{word}``, and the argument ``:::`` to the task
-            instead of rejecting them. Known placeholders are still replaced.
+        env: environment variables. Values may be secrets: they never appear in the Raft log or in responses.
+        name: displayed instead of the kind and arguments. Must not be a selector such as ``1`` or ``last``.
+        priority: higher-priority tasks start first.
+        retries: the maximum number of retries after an error or timeout. Node loss does not count.
+        backoff: the delay before each retry; None uses the cluster default.
+        run_timeout_ms: the time limit per attempt; 0 means unlimited.
+        queue_timeout_ms: the maximum wait for a free slot before the first attempt; 0 means unlimited.
+        delay_ms: the minimum delay before starting.
+        after: task and job dependencies, such as ``"t1"`` or ``["t1", "j2:any"]``.
+        require: required node labels.
+        slots: the number of slots to occupy, all on one node.
+        array: run one task per index of an `ArrayRange`, or of a range such as ``range(3)``.
+        request_id: the idempotency key: submissions with the same id create only one task. Generated if empty.
+        owner: the submitting user. Only honoured with the cluster token; otherwise see `Client.whoami`.
+        files: input files as blob digests by file name, from `Client.upload_files`. The blobs are retained until the
+            task finishes.
+        outputs: output file names or glob patterns, such as ``frame_*.png``, relative to the private directory that the
+            task then runs in. The task fails if a pattern matches nothing.
+        client: a client name to tie the task to. The task is cancelled if that client stops calling `keep_alive`. If
+            empty, the task is detached.
+        cwd: the working directory, or ``private`` for an empty temporary one. Defaults to this process's working
+            directory, if it exists on the node.
+        inherit_env: environment variables to forward to other machines, as names or patterns such as ``("API_KEY",
+            "AWS_*")``. Local nodes always receive the full environment.
+        complete_output: retain all output until it is read with `logs(..., consume=True)`; a slow reader blocks the
+            task. By default, long output is truncated in the middle.
+        inputs: output files of upstream tasks, such as ``("t17:model.bin", "j3:*.csv")``. The task waits for them to
+            succeed, and the files are staged like `files`. In a `Graph`, ``#0:model.bin`` refers to the first task. If
+            names collide, each file goes in a directory named after its task's index or id: ``7/out.csv``.
+        cpus: an alias for `slots`.
+        mem: the memory request, such as ``"8G"``, rounded up by at most an eighth. Exceeding it fails the task.
+        gpus: the GPU request; 0.5 shares a GPU. Assigned GPUs are listed in ``CUDA_VISIBLE_DEVICES``.
+        limits: cluster-wide concurrency limits: ``{"db": 2}`` waits until fewer than 2 ``db`` tasks are running.
+        grace_ms: the grace period between SIGTERM and SIGKILL, at most 10 minutes; 0 uses the node's default.
+        cron: a cron expression such as ``"30 2 * * *"``. Creates a schedule that runs until cancelled.
+        zone: the time zone for `cron`, such as ``"Europe/Berlin"``. Defaults to the local one.
+        stdout: a file on the node for the program's full stdout, such as ``logs/{}.log``. Relative paths are resolved
+            against the working directory; the task fails if that is temporary.
+        stderr: like `stdout`, for stderr.
+        replace: with `cron`, replace your schedule of the same name, inheriting its active run and paused state.
+        literal_braces: pass unknown array placeholders such as ``{word}``, and the argument ``:::``, through instead of
+            rejecting them. Known placeholders are still expanded.
     """
 
     kind: str
@@ -193,7 +188,7 @@ class Submission(Record):
     literal_braces: bool = False
 
     def __post_init__(self) -> None:
-        # Most submissions need no conversion, and a program can create thousands in a second.
+        # Fast path: most submissions need no conversion, and a program may create thousands per second.
         if (
             tuple(map(type, astuple(self))) in _validated_types
             and not any(_get_collections(self))
@@ -220,7 +215,7 @@ _get_collections = attrgetter(
 )
 
 _validated_types: set[tuple[type, ...]] = set()
-"""The types of all fields of the submissions that were converted so far."""
+"""Field type signatures that have already passed conversion."""
 
 
 def _parse_dependency(text: str) -> Dependency:
@@ -229,7 +224,7 @@ def _parse_dependency(text: str) -> Dependency:
 
 
 class Needs(Record):
-    """The memory, the GPUs (in thousandths) and the limits of a task, as the cluster counts them."""
+    """A task's normalized resource requests: memory, GPUs (in thousandths) and concurrency limits."""
 
     memory_mib: int = 0
     milli_gpus: int = 0
@@ -237,7 +232,7 @@ class Needs(Record):
 
 
 class GraphEdge(Record):
-    """A dependency on another task of the same graph, given by its position in ``Graph.tasks``, from 0."""
+    """A dependency within a task graph, identified by its zero-based position in ``Graph.tasks``."""
 
     position: int
     condition: Condition = Condition.OK
@@ -247,11 +242,11 @@ class GraphEdge(Record):
 
 
 class GraphTask(Record):
-    """One task of a graph.
+    """A task in a task graph.
 
     Attributes:
-        submission: the task, without request id and array; its ``after`` names tasks outside the graph.
-        after: the tasks of the graph that must end first.
+        submission: the task, without ``request_id`` or ``array``. Its ``after`` lists external dependencies.
+        after: dependencies within the graph.
     """
 
     submission: Submission
@@ -262,7 +257,7 @@ class GraphTask(Record):
 
 
 class Graph(Record):
-    """Tasks that depend on each other: one job, accepted as a whole or not at all."""
+    """A task graph (DAG), submitted atomically as one job."""
 
     tasks: Coerced[tuple[GraphTask, ...], Iterable[GraphTask]]
     name: str = ""
@@ -274,15 +269,15 @@ class Graph(Record):
 
 
 class Accepted(Record):
-    """The ids that a submission got.
+    """The ids assigned to a submission.
 
     Attributes:
-        task_id: the task; empty for an array or a graph.
-        job_id: the job of an array or a graph; else empty.
-        task_ids: the tasks of that job, in the order of their indices or positions.
-        duplicate: whether this request id was accepted before. Then these are the ids of the first submission.
-        revived: of a retry, the new tasks for those that were cancelled because of the failure.
-        note: a warning, if a retry has skipped tasks or the job has more tasks than ``tasks_kept``; else empty.
+        task_id: empty for a job array or task graph.
+        job_id: empty for a single task.
+        task_ids: the job's tasks, ordered by index or position.
+        duplicate: whether the request id was already accepted. If so, the ids are those of the original submission.
+        revived: for a retry, the new tasks replacing dependents that the failure had cancelled.
+        note: a warning if a retry skipped tasks or the job exceeds ``tasks_kept``; otherwise empty.
     """
 
     request_id: str
@@ -295,12 +290,12 @@ class Accepted(Record):
 
 
 class Affected(Record):
-    """The effect of a call such as `cancel` on one task or job.
+    """The result of an operation such as `cancel` for one task or job.
 
     Attributes:
-        state: the task's state now; UNKNOWN for a job.
-        count: how many tasks were changed.
-        error: why no task was changed, for example because there is no such task; otherwise None.
+        state: the task's resulting state; UNKNOWN for a job.
+        count: the number of affected tasks.
+        error: why the operation failed, such as an unknown task id; None on success.
     """
 
     id: str
@@ -310,9 +305,9 @@ class Affected(Record):
 
 
 class Usage(Record):
-    """The peak memory and the CPU time of an attempt. For a job: the highest peak, and the sum of all CPU times.
+    """An attempt's peak memory and CPU time. For a job, the highest peak and the total CPU time.
 
-    The peak is 0 if it was too little to measure. Without ``mem``, it is that of the largest process.
+    The peak is 0 if it was too small to measure. Without ``mem``, it covers only the largest process.
     """
 
     peak_memory_bytes: int = 0
@@ -320,25 +315,25 @@ class Usage(Record):
 
 
 class Attempt(Record, kw_only=True):
-    """One run of a task on a slot.
+    """One execution of a task on a slot.
 
     Attributes:
-        number: counted from 1.
-        incarnation: a number that grows each time the node starts or loses its lease.
-        fencing_token: greater than that of every earlier attempt. A database can use it to refuse writes of earlier
-            attempts.
-        occupied_at_ms: when the attempt got its slot.
-        started_at_ms, ended_at_ms: when it started and ended on the slot.
-        stopping: whether it was told to stop and has not ended yet.
-        reserved: whether it waits until the current attempt on its slot has ended.
-        extra_slots: the other slots of a task that needs several.
-        exit_status: how its program ended, as a shell shows it: 128 + N after signal N, and 126 or 127 if it could not
-            be started. None if it has not ended, was not a program, or ended in a way that no node knows.
-        usage: what it has used. None if it has not ended, has crashed or was killed, or is a function without ``mem``.
-        gpus: the names of the GPUs of the node that it has, wholly or in part.
-        silent: whether it is known to have ended without any output.
-        cancelling: whether it is stopping because its task was cancelled.
-        files_deleted: whether its program, which has no `outputs`, has left new files in its temporary directory.
+        number: starts at 1.
+        incarnation: increases whenever the node starts or loses its lease.
+        fencing_token: greater than that of any earlier attempt, so external storage can reject stale writes.
+        occupied_at_ms: when the attempt was assigned its slot.
+        started_at_ms: when execution started.
+        ended_at_ms: when execution finished.
+        stopping: whether a stop has been requested but has not completed.
+        reserved: whether it is prefetched, waiting behind the slot's current attempt.
+        extra_slots: the additional slots of a multi-slot task.
+        exit_status: follows shell conventions: 128 + N for signal N, 126 or 127 if the program could not start. None if
+            it is unfinished, not a program, or the status is unknown.
+        usage: resource usage. None if it is unfinished, crashed, was killed, or is a function without ``mem``.
+        gpus: the names of its assigned GPUs, including shared ones.
+        silent: whether it is known to have finished without output.
+        cancelling: whether it is stopping because the task was cancelled.
+        files_deleted: whether a program without `outputs` left new files in its temporary directory.
     """
 
     number: int
@@ -363,20 +358,19 @@ class Attempt(Record, kw_only=True):
 
 
 class TaskResult(Record):
-    """The result of a task: inline bytes or a blob."""
+    """A task's result, stored either inline or as a blob."""
 
     inline: bytes | None
     blob: BlobRef | None
 
 
 class ReadInfo(Record):
-    """How fresh an answer is, and which node gave it.
+    """A response's origin and freshness.
 
     Attributes:
-        stale: whether the answer may be old, because the leader was not asked.
-        applied_index: the answer includes the log up to this index.
-        date_ms: the time of the answer. It comes from the cluster's clock, like all other times in the answer. The
-            clock of this machine may show another time.
+        stale: whether the read bypassed the leader and may be out of date.
+        applied_index: the last log index that the response reflects.
+        date_ms: when the response was sent. Like all its timestamps, this uses the cluster's clock, not the local one.
     """
 
     stale: bool
@@ -388,16 +382,16 @@ class ReadInfo(Record):
 
 
 class Schedule(Record):
-    """How far a schedule has got.
+    """The state of a cron schedule.
 
     Attributes:
-        next_at_ms: its next date. This is in the past if its last run has not ended in time.
-        last_run: the task that it has created last.
-        last_run_at_ms: the last of its times that has got a run.
-        submitted_by: the person, user or task that has submitted it.
-        submitted_on: if a task has submitted it, the node of this attempt.
-        last_run_state: ``succeeded``, ``failed`` or ``cancelled``; None if that run is open, or outlived the schedule.
-        last_run_by_hand: whether `retry` has created that run.
+        next_at_ms: the next due time. In the past if the previous run has overrun.
+        last_run: the task id of the latest run.
+        last_run_at_ms: the latest due time that triggered a run.
+        submitted_by: the user or task that submitted the schedule.
+        submitted_on: if a task submitted it, the node that task ran on.
+        last_run_state: ``succeeded``, ``failed`` or ``cancelled``; None if the run is active or outlived the schedule.
+        last_run_by_hand: whether the run was triggered manually with `retry`.
     """
 
     next_at_ms: int
@@ -410,32 +404,33 @@ class Schedule(Record):
 
 
 class Task(ReadResult):
-    """A task as the cluster records it. `Submission` explains the fields that both have.
+    """A task record. See `Submission` for the fields they share.
 
     Attributes:
-        env_names: the names of the variables in `Submission.env`. The cluster does not return their values.
-        state: see `TaskState`.
-        job_id, array_index: the job that the task belongs to, and its index in the job's array.
-        not_before_ms: when it may start, if it waits for a retry or a delay.
-        waiting_for: the dependencies that have not ended yet.
-        attempts: its runs, oldest first.
-        failures: how many attempts ended with an error or a timeout.
-        crashes: how many attempts ended because their slot or node died.
-        result: the result of the attempt that succeeded; after a failure, the error of the last attempt if it sent one.
+        env_names: the keys of `Submission.env`. Values are never returned.
+        job_id: the task's job, if any.
+        array_index: its index in a job array.
+        not_before_ms: the earliest start time, during a delay or retry backoff.
+        waiting_for: unfinished dependencies.
+        attempts: its attempts, oldest first.
+        failures: the number of attempts that failed or timed out.
+        crashes: the number of attempts whose slot or node died.
+        result: the successful attempt's result or, on failure, the last attempt's error if it sent one.
         reason: why it failed or was cancelled.
-        output_files: the files that the task has returned: blobs by file name. The names of directories end with ``/``.
-        title: how lists show it: its name, or its program and arguments, with its index or values if it is part of an
-            array: ``convert a.png``, ``train lr=0.1``, ``encode[7]``.
-        values: its values, if it is part of an array that was made with `ArrayRange.each`.
+        output_files: output blobs by file name. Directory names end with ``/``.
+        title: the display title: its name or command line, with its array index or values, such as ``convert a.png``,
+            ``train lr=0.1`` or ``encode[7]``.
+        values: its parameter values in an `ArrayRange.each` sweep.
         changed_index: the log index of its last change.
-        hidden: it belongs to another owner, so the cluster has left out its arguments, files, result and reasons.
-        needs: what it needs besides slots, or None.
+        hidden: whether its arguments, files, result and reasons are redacted because it has another owner.
+        needs: resource requests other than slots, or None.
         schedule: None unless it was submitted with `cron`.
-        schedule_id, scheduled_at_ms: if it is a run of a schedule, that schedule and the date for which it runs.
-        replaced_by: if it has not succeeded, the retry that counts in its place.
-        paused: it gets no new attempt until `resume`; a schedule skips its times.
-        surroundings_digest: of your own program with a name, stands for its directory and `Submission.env`.
-        read: how fresh this answer is; None for the task of a `Change`.
+        schedule_id: for a scheduled run, the schedule that created it.
+        scheduled_at_ms: for a scheduled run, its due time.
+        replaced_by: the retry that replaces this unsuccessful task.
+        paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
+        surroundings_digest: for your own named programs, a digest of the working directory and `Submission.env`.
+        read: the response's freshness; None inside a `Change`.
     """
 
     task_id: str
@@ -489,27 +484,27 @@ class Task(ReadResult):
 
     @property
     def last_attempt(self) -> Attempt | None:
-        """The current or latest attempt; None if there was none."""
+        """The current or latest attempt, if any."""
         return self.attempts[-1] if self.attempts else None
 
 
 class Job(ReadResult):
-    """A group of tasks that were submitted together, with the number of tasks in each state.
+    """A job array or task graph, with task counts by state.
 
-    The numbers include the earlier tasks that it reuses, and each task is replaced by its newest retry.
+    Counts include reused tasks. A retried task is represented by its latest retry.
 
     Attributes:
-        kind: the kind of all tasks of an array; empty for a graph.
-        max_failures: when this many tasks have failed, the others are cancelled; 0 means no limit.
-        max_running: how many of its tasks may run at the same time; 0 means no limit.
-        stopping: whether it was cancelled or had too many failures, so that no more of its tasks start.
-        graph: whether its tasks depend on each other.
-        paused: whether some or all of its unfinished tasks are paused.
-        reused_count: how many of `total` it reuses, as a job of ``--resume`` or of a retry.
+        kind: an array's task kind; empty for a graph.
+        max_failures: the number of failures that cancels the remaining tasks; 0 means unlimited.
+        max_running: the maximum number of concurrent tasks; 0 means unlimited.
+        stopping: whether it starts no more tasks because it was cancelled or reached `max_failures`.
+        graph: whether it is a task graph.
+        paused: whether any unfinished task is paused.
+        reused_count: how many of `total` were reused by ``--resume`` or a retry.
         evicted_count: how many of `total` were evicted or purged, with their results. Always 0 in `Client.jobs`.
-        args: the arguments of an array, with their placeholders. `Client.jobs` leaves them out.
-        read: how fresh this answer is.
-        title: its name, or else the program and the arguments of its tasks.
+        args: an array's argument template. Omitted by `Client.jobs`.
+        read: the response's freshness.
+        title: its name, or else its command line.
     """
 
     job_id: str
@@ -540,22 +535,22 @@ class Job(ReadResult):
 
     @property
     def task_ids(self) -> tuple[str, ...]:
-        """The ids of its own tasks, in the order of their indices or positions. See also `current_task_ids`."""
+        """Task ids ordered by index or position, excluding reused tasks. See also `current_task_ids`."""
         return tuple(f"t{self.first_task_id + offset}" for offset in range(self.total - self.reused_count))
 
     @property
     def ended(self) -> int:
-        """How many of its tasks have ended."""
+        """The number of finished tasks."""
         return self.succeeded + self.failed + self.cancelled
 
 
 class WhoAmI(Record):
-    """A client as the cluster knows it.
+    """The client's authenticated identity.
 
     Attributes:
-        role: viewer, submitter, operator, or attempt inside of a task.
-        owner: the owner of the tasks that it submits: the name of its invitation, or the owner of the task in which it
-            runs. With the cluster's token, this is the name of the user.
+        role: viewer, submitter, operator or, inside a task, attempt.
+        owner: the owner of its submissions: the invitation name, the enclosing task's owner or, with the cluster token,
+            the user name.
     """
 
     role: str
@@ -589,11 +584,11 @@ class FreeNodeRow(Record):
 
 
 class JobRow(Record):
-    """A job whose tasks have not all ended, with the number of its tasks in each state.
+    """An unfinished job, with task counts by state.
 
     Attributes:
-        task: its name, or else the program and the arguments of its tasks.
-        left_ms: about how long it takes until all of its tasks have ended; None if that is unknown.
+        task: its name, or else its command line.
+        left_ms: the estimated time remaining; None if unknown.
     """
 
     job_id: str
@@ -611,23 +606,22 @@ class JobRow(Record):
 
 POOL_LABEL = "pool"
 TICKET_LABEL = "ticket"
-"""A random value that connects an allocation of a pool with its worker. The engine's id is not known in advance."""
+"""A random value that links a pool allocation to its worker, since the engine's id is not known in advance."""
 
 
 class NodeRow(Record):
-    """A node as the cluster records it.
+    """The cluster's record of a node.
 
     Attributes:
         role: voter, learner, worker or removed.
-        raft_role: leader, follower, ...; ``unknown`` if the node did not answer.
-        pid: the id of its process; None if the node did not answer.
-        last_seen_ms: how long ago the leader last heard from it; None if it never did.
-        drain_deadline_ms: when the tasks that still run on a draining node go back to the queue.
-        reserved: how many attempts wait until a slot of this node is free.
-        lease_left_ms: if the node stays silent, the first of its tasks starts on another node after this time. None if
-            a follower answered.
-        memory_mib, gpus: the memory and the number of GPUs that it offers.
-        memory_free_mib, gpus_free: how much of these its running tasks have not asked for.
+        raft_role: leader, follower, ...; ``unknown`` if the node did not respond.
+        pid: None if the node did not respond.
+        last_seen_ms: the time since its last contact with the leader; None if there was none.
+        drain_deadline_ms: when a draining node's remaining tasks are requeued.
+        reserved: the number of prefetched attempts.
+        lease_left_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
+        memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
+        gpus: its GPU count, of which `gpus_free` are unallocated.
     """
 
     name: str
@@ -655,22 +649,22 @@ class NodeRow(Record):
 
     @property
     def is_member(self) -> bool:
-        """Whether the node has a copy of the log and can answer requests about the cluster."""
+        """Whether the node replicates the log and can serve cluster requests."""
         return self.role in ("voter", "learner")
 
     @property
     def is_removed(self) -> bool:
-        """Whether the node was removed from the cluster. Its record disappears when its lease has ended."""
+        """Whether the node was removed from the cluster. Its record is deleted when its lease expires."""
         return self.role == "removed"
 
     @property
     def is_in_pool(self) -> bool:
-        """Whether ``raftctl pool`` has started this worker, and so replaces it if it is lost."""
+        """Whether this worker is managed by ``raftctl pool``, which replaces it if it is lost."""
         return self.role == "worker" and self.labels.keys() >= {POOL_LABEL, TICKET_LABEL}
 
     @property
     def is_missing(self) -> bool:
-        """Whether the node should be up, and is not. That excludes workers of pools, and those that were stopped."""
+        """Whether the node is unexpectedly down. Excludes pool workers and stopped nodes."""
         return self.health not in ("up", "stopped") and not self.is_removed and not self.is_in_pool
 
 
@@ -683,18 +677,18 @@ class Quorum(Record):
 
 
 class Status(Record):
-    """The state of the whole cluster: nodes, running tasks, queue.
+    """A cluster overview: nodes, running tasks and the queue.
 
     Attributes:
-        next_pending: the first tasks in the queue.
-        recent: the tasks that ended last, the latest first.
-        failures: the tasks that failed last, the latest first.
-        jobs: the oldest jobs whose tasks have not all ended.
-        job_count: how many such jobs there are.
-        schedules, scheduled: the schedules that are due next, and the number of all schedules.
-        needs_memory, needs_gpus: whether a task that runs or could start asks for memory, or for GPUs.
-        blobs_with_too_few_copies, lost_blobs: how many blobs are on fewer than a majority of the voters, and how many
-            others have no copy at all.
+        next_pending: the head of the queue.
+        recent: recently finished tasks, newest first.
+        failures: recently failed tasks, newest first.
+        jobs: the oldest unfinished jobs, out of `job_count` in total.
+        schedules: the schedules due next, out of `scheduled` in total.
+        needs_memory: whether any running or runnable task requests memory.
+        needs_gpus: likewise for GPUs.
+        blobs_with_too_few_copies: the number of blobs stored on less than a majority of voters, excluding lost ones.
+        lost_blobs: the number of blobs with no replica.
     """
 
     cluster_id: str
@@ -726,15 +720,15 @@ class Status(Record):
 
 
 class Change(Record):
-    """One change of the cluster's state.
+    """A cluster state change.
 
     Attributes:
-        index: the index of the log entry that made the change.
-        change: submitted, running, succeeded, failed, cancelled, retrying, stopping, node_up, node_updated,
-            node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping or
-            job_finished. For a schedule: fired, reset or skipped. Also paused, resumed, job_paused and job_resumed.
-        task: the task after the change; None for a change of a node or job.
-        by: who has caused it: a person, a user or a task such as ``t17``. Empty if the cluster itself did.
+        index: the log index of the change.
+        change: submitted, running, succeeded, failed, cancelled, retrying, stopping, paused, resumed, node_up,
+            node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted, job_stopping,
+            job_paused, job_resumed or job_finished. For schedules: fired, reset or skipped.
+        task: the updated task; None for node and job changes.
+        by: the user or task (``t17``) that caused it; empty if the cluster did.
     """
 
     index: int
@@ -747,13 +741,12 @@ class Change(Record):
 
 
 class WatchBatch(Record):
-    """The next changes of a watch.
+    """A batch of changes from a watch.
 
     Attributes:
-        next_index: the log index at which a later watch can continue.
-        gap: whether changes before this batch are missing, because the cluster no longer keeps them. Then read the
-            current state again.
-        interruption: why the stream broke, if it did; the watch reconnects by itself.
+        next_index: the log index to resume watching from.
+        gap: whether earlier changes were missed because they are no longer retained. If so, reread the current state.
+        interruption: why the stream disconnected, if it did. The watch reconnects automatically.
     """
 
     changes: tuple[Change, ...]
@@ -763,13 +756,12 @@ class WatchBatch(Record):
 
 
 class LogChunk(Record):
-    """A piece of a task's output.
+    """A chunk of task output.
 
     Attributes:
-        offset: its position in the stream, in bytes.
-        left_out_bytes: if not 0, this many bytes were not kept because the output was too long; `data` is then
-            empty.
-        superseded: whether a later attempt has replaced the attempt that wrote this output.
+        offset: its byte offset in the stream.
+        left_out_bytes: the number of bytes dropped here by truncation. If nonzero, `data` is empty.
+        superseded: whether a later attempt has replaced the one that wrote this output.
     """
 
     stream: OutputStream
@@ -782,14 +774,14 @@ class LogChunk(Record):
 
 
 class BlobStat(Record):
-    """A blob in the cluster.
+    """A blob's metadata.
 
     Attributes:
-        holders: the nodes that have it. If there are none, it is lost.
-        local: whether the node that answered has it.
-        names: its names.
-        user_count: how many tasks and names refer to it. If there are none, the cluster deletes the blob after a while.
-        task_ids: up to 10 of these tasks; only for a lost blob in ``blobs(lacking=True)``.
+        holders: the nodes that store a replica; empty if the blob is lost.
+        local: whether the responding node stores a replica.
+        names: the names that refer to it.
+        user_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
+        task_ids: up to 10 referencing tasks. Only set for lost blobs in ``blobs(lacking=True)``.
     """
 
     blob: BlobRef
@@ -801,19 +793,19 @@ class BlobStat(Record):
 
 
 class Purged(Record):
-    """How many records a purge has deleted, and why it could not delete some of the given tasks and jobs."""
+    """The number of purged records, and an error for each task or job that could not be purged."""
 
     count: int
     refused: tuple[tuple[str, Exception], ...]
 
 
 class NodeVerdict(Record):
-    """Whether one node could run a waiting task.
+    """Whether a node can run a pending task.
 
     Attributes:
-        fits: whether the node could run the task now or later, when slots become free.
-        available: whether the node could run the task now.
-        reasons: why the node cannot run the task, one for each requirement that it does not meet.
+        fits: whether it can run the task once enough slots are free.
+        available: whether it can run the task now.
+        reasons: one message per unmet requirement.
     """
 
     node: str
@@ -823,11 +815,11 @@ class NodeVerdict(Record):
 
 
 class Explanation(Record):
-    """Why a task has not started, or where it runs.
+    """Why a task has not started, or where it is running.
 
     Attributes:
-        waits: the things that must happen before the task can start, in this order.
-        ahead_count: how many tasks that could run on the same nodes are before this one in the queue.
+        waits: the conditions it is waiting for, in order.
+        ahead_count: the number of tasks queued ahead of it that compete for the same nodes.
     """
 
     task: Task
@@ -839,11 +831,11 @@ class Explanation(Record):
 
 
 class WaitingClass(Record):
-    """Tasks that may start now, and that need the same from a node.
+    """Runnable tasks with identical node requirements.
 
     Attributes:
-        task_id: one of them.
-        reasons: why the worker of the question could not run them; empty if it could.
+        task_id: a representative task.
+        reasons: why the proposed worker could not run them; empty if it could.
     """
 
     task_id: str
@@ -852,10 +844,10 @@ class WaitingClass(Record):
 
 
 class Demand(Record):
-    """The tasks that wait for a slot.
+    """Unmet demand for slots.
 
     Attributes:
-        workers: how many more workers they would fill now, within their limits. The cluster counts up to 32.
+        workers: how many additional workers the pending tasks could fill within their limits, capped at 32.
     """
 
     classes: tuple[WaitingClass, ...]
@@ -863,8 +855,5 @@ class Demand(Record):
 
 
 def now_ms(read: ReadInfo | None = None) -> int:
-    """Return the current time in Unix milliseconds.
-
-    If `read` describes an answer of the cluster, return the cluster's time when it sent that answer.
-    """
+    """Return the cluster's time from `read` if available, otherwise the local time, in Unix milliseconds."""
     return time.time_ns() // 1_000_000 if read is None or read.date_ms is None else read.date_ms

@@ -1,4 +1,4 @@
-"""The values that the methods of `administration` return, one for each message of ``protos/admin.proto``."""
+"""Response types of the administration API, mirroring the messages in ``protos/admin.proto``."""
 
 from collections.abc import Mapping
 
@@ -6,15 +6,15 @@ from raftctl.base.record import Record
 
 
 class PeerProgress(Record):
-    """What a leader knows about the log of one follower.
+    """A follower's replication progress, as tracked by the leader.
 
     Attributes:
-        match_index: the follower has the log up to this index.
-        next_index: the index of the entry that it gets next.
-        progress: probe, replicate, snapshot or lost; ``docs/internals/raft.md`` explains these states.
-        in_flight: how many messages it has not acknowledged.
-        learner: whether it is a learner, which does not vote.
-        pending_snapshot: the index of the snapshot that the leader is sending to it; None if there is none.
+        match_index: the highest index known to be replicated.
+        next_index: the next index to send.
+        progress: probe, replicate, snapshot or lost; see ``docs/internals/raft.md``.
+        in_flight: the number of unacknowledged messages.
+        learner: whether it is a non-voting member.
+        pending_snapshot: the index of the snapshot being sent, if any.
     """
 
     name: str
@@ -28,32 +28,32 @@ class PeerProgress(Record):
 
 
 class Cut(Record):
-    """A simulated network fault: messages from `from_node` to `to_node` are dropped."""
+    """An injected one-way partition: messages from `from_node` to `to_node` are dropped."""
 
     from_node: str
     to_node: str
 
 
 class NodeInfo(Record):
-    """The identity and state of a node, as the node reports them.
+    """A node's self-reported identity and state.
 
     Attributes:
-        incarnation: a number that grows each time the node starts or loses its lease.
+        incarnation: increases whenever the node starts or loses its lease.
         role: leader, follower, candidate, pre_candidate or worker.
-        membership: voter, learner, leaving (votes only until the current change is complete), removed or joining.
-        snapshot_index: the last log index that its newest snapshot covers; None if it has none.
-        storage_queue: how many writes wait for the disk.
-        fsync_ms: how long the last write to the log took, with its fsync.
-        fsync_max_ms: the slowest such write since the node started.
-        late_ms: the longest delay of a clock tick in the last 10 to 20 seconds; high if the machine is overloaded.
+        membership: voter, learner, leaving (votes until the current change completes), removed or joining.
+        snapshot_index: the last index covered by its latest snapshot, if any.
+        storage_queue: the number of queued disk writes.
+        fsync_ms: the latency of the last log write, including fsync.
+        fsync_max_ms: the highest such latency since startup.
+        late_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
         slots_ready: whether the node can run tasks.
-        disk_full: whether its disk is full. It accepts no submissions until there is space.
-        transfer_target: the node to which this leader is transferring the leadership.
-        old_certificate_ends_ms: when its certificate ends, in Unix milliseconds, if it was not renewed in half of its
-            time. None if all is well.
-        other_states: the members whose replicated state differed from that of this node in the last comparison.
-        format: the format in which the cluster stores its data; 0 if the node does not know it.
-        cuts: the simulated network faults from and to this node.
+        disk_full: whether it rejects submissions because its disk is full.
+        transfer_target: the target of an ongoing leadership transfer.
+        old_certificate_ends_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
+            not been renewed; otherwise None.
+        other_states: the members whose state diverged from this node's in the last consistency check.
+        format: the cluster's data format version; 0 if unknown.
+        cuts: the injected partitions that involve this node.
     """
 
     name: str
@@ -92,13 +92,12 @@ class NodeInfo(Record):
 
 
 class Member(Record):
-    """A member of the cluster.
+    """A cluster member.
 
     Attributes:
-        voter: whether it votes.
-        leaving: whether the current change of the membership removes it. It votes until this change is complete.
-        promote: whether it is a learner that becomes a voter when it has the whole log.
-        replaces: the member that leaves when this one becomes a voter.
+        leaving: whether the current membership change removes it. It votes until the change completes.
+        promote: whether it is a learner to be promoted once it has caught up.
+        replaces: the member to remove when this one is promoted.
     """
 
     name: str
@@ -111,22 +110,21 @@ class Member(Record):
 
     @property
     def role(self) -> str:
-        """``voter``, ``learner``, or ``leaving`` for a voter that the current change of the membership removes."""
+        """``voter``, ``learner``, or ``leaving`` for a voter that is being removed."""
         if self.leaving:
             return "leaving"
         return "voter" if self.voter else "learner"
 
 
 class Membership(Record):
-    """The members of the cluster, as one node knows them.
+    """One node's view of the cluster membership.
 
     Attributes:
-        joint: whether the voters are being changed. Until this is complete, a decision needs a majority of the old
-            voters, and also a majority of the new voters.
-        removed_stores: data directories that can never join again.
-        answered_by: the node that answered.
-        leads: whether that node is the leader; if not, the answer may be old.
-        certificates: the certificates of the signing keys, for join files.
+        joint: whether this is a joint configuration, which needs majorities of both the old and the new voters.
+        removed_stores: store ids that can never rejoin.
+        answered_by: the responding node.
+        leads: whether that node is the leader. If not, the response may be stale.
+        certificates: the signing certificates, for join files.
     """
 
     members: tuple[Member, ...]
@@ -142,7 +140,7 @@ class Membership(Record):
 
     @property
     def voters(self) -> tuple[Member, ...]:
-        """The members that vote, except those that the current change of the membership removes."""
+        """The voting members, excluding those being removed."""
         return tuple(member for member in self.members if member.role == "voter")
 
 
@@ -154,11 +152,11 @@ class Leadership(Record):
 
 
 class SnapshotTaken(Record):
-    """A snapshot that a node has written.
+    """The metadata of a new snapshot.
 
     Attributes:
-        index: the last log index that the snapshot covers.
-        first_index: the first index that is still in the log.
+        index: the last log index it covers.
+        first_index: the first index remaining in the log.
     """
 
     node: str
@@ -169,17 +167,17 @@ class SnapshotTaken(Record):
 
 
 class RaftEvent(Record):
-    """One thing that has happened to the Raft algorithm of a node, for example a vote.
+    """A Raft event on one node, such as a vote.
 
     Attributes:
-        started_at_ms: when the process of the node started.
-        number: 1, 2, 3, and so on since that start. So `node`, `started_at_ms` and `number` identify an event.
-        at_ms: when it happened, with fractions: the events of an election are less than a millisecond apart.
-        term: for pre-votes, the term that the election would have.
-        event: for example ``asks_for_votes``, ``voted``, ``leads`` or ``peer_ended``.
-        peers: the other nodes in it, for example the candidate that gets the vote.
-        index: the log entry in it, for example the first one of a term; None if there is none.
-        message: a sentence about it, for example ``n1 votes for n3 in term 5``.
+        started_at_ms: when the node's process started.
+        number: a per-process sequence number from 1. With `node` and `started_at_ms`, it identifies the event.
+        at_ms: the timestamp. Fractional, because election events are less than a millisecond apart.
+        term: for pre-votes, the prospective term.
+        event: the event type, such as ``asks_for_votes``, ``voted``, ``leads`` or ``peer_ended``.
+        peers: the other nodes involved, such as the candidate voted for.
+        index: the log entry involved, if any, such as the first entry of a term.
+        message: a description such as ``n1 votes for n3 in term 5``.
     """
 
     node: str
@@ -194,13 +192,13 @@ class RaftEvent(Record):
 
 
 class RaftUpdate(Record):
-    """The next Raft events of all nodes.
+    """A batch of Raft events from all nodes.
 
     Attributes:
-        events: sorted by time.
-        known_since_ms: from when on the events of a node are known, if earlier ones are lost: a node forgets them when
-            its process ends, and keeps only the latest. It is named once after each start.
-        silent: the nodes that do not answer any more, and why.
+        events: in chronological order.
+        known_since_ms: where each node's history starts, if it is incomplete. Nodes keep only recent events, and lose
+            them on exit. Reported once per node start.
+        silent: the nodes that have become unreachable, with the reason.
     """
 
     events: tuple[RaftEvent, ...]
@@ -209,7 +207,7 @@ class RaftUpdate(Record):
 
 
 class LogRow(Record):
-    """An entry in the log of a node; `content` describes its commands in a few words."""
+    """A Raft log entry. `content` summarizes its commands."""
 
     index: int
     term: int
@@ -217,11 +215,7 @@ class LogRow(Record):
 
 
 class NodeLog(Record):
-    """The last entries in the log of a node.
-
-    Attributes:
-        commit_index: entries with a higher index are not committed, as far as this node knows.
-    """
+    """The tail of a node's Raft log. `commit_index` is the highest index that this node knows to be committed."""
 
     node: str
     entries: tuple[LogRow, ...]
@@ -230,12 +224,12 @@ class NodeLog(Record):
 
 
 class Invitation(Record):
-    """A token for a person or for workers.
+    """A revocable credential for a user or for workers.
 
     Attributes:
-        left_ms: how long it is still valid; None if it does not end by itself, or has expired.
-        state: ``valid``; or ``expired`` or ``withdrawn``, if it still has workers.
-        workers: the names of the workers that have joined with it.
+        left_ms: the remaining lifetime; None if it never expires or has already expired.
+        state: ``valid``, ``expired`` or ``withdrawn`` (revoked). The last two are only listed while workers remain.
+        workers: the names of the workers that joined with it.
     """
 
     name: str
@@ -246,12 +240,12 @@ class Invitation(Record):
 
 
 class KeyRenewal(Record):
-    """The present step in replacing the key that signs the certificates of nodes.
+    """The progress of a signing key rotation.
 
     Attributes:
-        certificates: the signing certificates of this step.
-        missing: the nodes that have not taken this step, and what to do about them.
-        ended: whether all nodes refuse the old key and the old token.
+        certificates: the signing certificates for the current step.
+        missing: the nodes that have not completed this step, each with a hint.
+        ended: whether all nodes now reject the old key and token.
     """
 
     certificates: str
@@ -260,7 +254,7 @@ class KeyRenewal(Record):
 
 
 class Setting(Record):
-    """A replicated setting with its default and its bounds."""
+    """A replicated setting with its default, minimum and maximum."""
 
     name: str
     value: int

@@ -1,5 +1,5 @@
-"""The web page of a cluster: a server for the pages of one user, on this machine only.
+"""The web dashboard: a single-user, loopback-only web application.
 
-`feed` gets everything that pages show, with one connection to the cluster. `server` sends it to the pages and carries
-out their requests. `access` refuses requests of other web sites. The page itself is in ``page``.
+`feed` collects cluster data over one connection, `server` streams it to browsers and handles their requests, and
+`access` rejects cross-site requests. The frontend is in ``page``.
 """

@@ -1,14 +1,10 @@
-"""Who may use the server of the pages: only pages that it has sent itself, and that know its token.
+"""Dashboard access control: host, origin and token checks.
 
-Every web site that the user visits can send requests to a port of this machine. So each request must name this server
-in ``Host``; otherwise another site could give its own name the address 127.0.0.1, and read the answers. ``Origin`` must
-be this server, too. Everything except the files of the page needs the token, in a header that other sites cannot set.
+Any website the user visits can send requests to a local port. ``Host`` must therefore match this server, to prevent DNS
+rebinding, and so must ``Origin``. Everything but static files also requires the token, in a header that cross-site
+requests cannot set. The browser receives the token in the URL fragment, which is never sent and so stays out of logs.
 
-The token stands after the ``#`` of the address that ``raftctl dashboard`` prints. Browsers do not send this part, so
-it does not appear in any log.
-
-With ``--url``, the host and the origin of that one address count as this server, too. Headers such as
-``X-Forwarded-Host`` never count, because every sender can write them.
+``--url`` allows one additional host and origin. Headers such as ``X-Forwarded-Host`` are forgeable and ignored.
 """
 
 from __future__ import annotations
@@ -29,43 +25,41 @@ SECURITY_HEADERS = {
     "img-src blob: data:; base-uri 'self'; form-action 'none'; frame-ancestors 'none'",
     "cross-origin-resource-policy": "same-origin",
     "referrer-policy": "no-referrer",
-    "x-accel-buffering": "no",  # otherwise nginx holds back the messages
+    "x-accel-buffering": "no",  # stop nginx from buffering the feed
     "x-content-type-options": "nosniff",
 }
-"""The page runs only the scripts of this server, and talks only to it. A response can have its own policy instead.
+"""Default headers that restrict scripts and connections to this server. A response may override them.
 
-Browsers ask for each file again (``no-cache``). Otherwise they would mix scripts of two versions after an upgrade.
+``no-cache`` keeps browsers from mixing old and new scripts after an upgrade.
 """
 
 
 class AccessMiddleware:
-    """Answers with 403 to all requests that do not come from a page of this server.
+    """ASGI middleware that rejects unauthorized requests with 403 and adds security headers.
 
     Args:
-        app: handles the other requests.
-        port: the port of the server.
-        token: the secret that pages must send, except for the files below ``/page``.
-        url: another address of this server, as browsers write it, or empty. A proxy may keep its path or remove it.
+        token: the secret required for everything except ``/`` and ``/page``.
+        url: the normalized external URL, if any. A proxy may keep or strip its path prefix.
 
     Attributes:
-        first_request: set when a browser has asked for the page.
+        first_request: set once a request has been accepted.
     """
 
     def __init__(self, app: ASGIApp, port: int, token: str, url: str = "") -> None:
         self._app = app
         self._origins = {host: {f"http://{host}"} for host in (f"127.0.0.1:{port}", f"localhost:{port}")}
-        """The origins that are accepted with each host."""
+        """Allowed origins by host."""
         public_url = urlsplit(url)
         self._prefix = unquote(public_url.path).rstrip("/")
         if url:
             self._origins.setdefault(public_url.netloc, set())
-            for origins in self._origins.values():  # a proxy may replace the host with our own
+            for origins in self._origins.values():  # a proxy may rewrite Host to the local address
                 origins.add(f"{public_url.scheme}://{public_url.netloc}")
         self._token = token
         self.first_request = asyncio.Event()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request, as the protocol ASGI requires."""
+        """Handle an ASGI request."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -86,7 +80,7 @@ class AccessMiddleware:
         await app(scope, receive, send_with_headers)
 
     def _validate(self, path: str, headers: Headers) -> str | None:
-        """Return why a request is refused; None if it is allowed."""
+        """Return the reason for rejecting a request, or None if it is allowed."""
         host, origin = headers.get("host", ""), headers.get("origin")
         if host not in self._origins:
             return "This server answers only to the address that `raftctl dashboard` prints. To choose it, use --url."

@@ -1,4 +1,4 @@
-"""All attempts, as rows of numbers that are small enough to send 100,000 of them to a page."""
+"""A numeric encoding of attempts, compact enough to send 100,000 of them to a browser."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from raftctl.client.reads.history import OUTCOMES, AttemptHistory
 Row = tuple[int, ...]
 
 COLUMNS = ("task", "attempt", "node", "slot", "started", "ended", "outcome", "job", "index", "name")
-"""The values of a row, in this order.
+"""The row layout.
 
-``task`` is 17 for t17, and ``job`` is 3 for j3, or 0. ``node`` and ``name`` are positions in the list of texts.
-``started`` and ``ended`` are milliseconds since 1970; ``ended`` is 0 while the attempt runs. ``outcome`` is a position
-in `OUTCOME_NAMES`. ``index`` is -1 if the task belongs to no array.
+``task`` and ``job`` are numeric ids (17 for t17; 0 for no job). ``node`` and ``name`` index the string table, and
+``outcome`` indexes `OUTCOME_NAMES`. ``started`` and ``ended`` are Unix milliseconds; ``ended`` is 0 while running.
+``index`` is -1 outside job arrays.
 """
 
 OUTCOME_NAMES = tuple(str(OUTCOMES[code]) for code in range(len(OUTCOMES)))
@@ -22,10 +22,10 @@ _OUTCOME_CODES = {outcome: code for code, outcome in OUTCOMES.items()}
 
 
 class AttemptTable:
-    """All attempts of a history and of the changes after it, each once.
+    """One row per attempt, initialized from a history and updated incrementally.
 
     Attributes:
-        texts: the names of nodes and tasks. The table only adds texts at the end, so their positions stay valid.
+        texts: the string table of node and task names. It is append-only, so indexes stay valid.
     """
 
     def __init__(self, history: AttemptHistory | None = None) -> None:
@@ -45,12 +45,12 @@ class AttemptTable:
         return len(self._rows)
 
     def to_columns(self) -> dict[str, list[int]]:
-        """Return all attempts by column."""
+        """Return the table in columnar form."""
         columns = [list(column) for column in zip(*self._rows.values(), strict=True)]
         return dict(zip(COLUMNS, columns or [[] for _ in COLUMNS], strict=True))
 
     def update(self, task: Task) -> list[Row]:
-        """Take over the attempts of a task. Return the rows that are new or have changed."""
+        """Upsert a task's attempts, and return the new or changed rows."""
         changed_rows = []
         for row in self._build_rows(task):
             if self._rows.get(row[:2]) != row:
@@ -59,13 +59,13 @@ class AttemptTable:
         return changed_rows
 
     def take_new_strings(self) -> list[str]:
-        """Return the texts that were added since the last call."""
+        """Return the strings interned since the last call."""
         strings = self.texts[self._sent_string_count :]
         self._sent_string_count = len(self.texts)
         return strings
 
     def _build_rows(self, task: Task) -> list[Row]:
-        """Return the attempts that have begun. The others still wait for their slot, or were withdrawn."""
+        """Encode a task's started attempts, skipping prefetched and retracted ones."""
         return [
             (
                 parse_id(task.task_id),

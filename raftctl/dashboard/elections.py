@@ -1,8 +1,7 @@
-"""How nodes became the leader, step by step, with the rule of Raft behind each step.
+"""Reconstructs leader elections from Raft events, annotating each step with the rule behind it.
 
-The steps come from the Raft events of all nodes. Several events can be one step: three votes for the same candidate are
-"n1, n2 and n3 vote for n4". "Paper" is *In Search of an Understandable Consensus Algorithm*, "thesis" is *Consensus:
-Bridging Theory and Practice*.
+Matching events are merged into one step, such as "n1, n2 and n3 vote for n4". "Paper" is *In Search of an
+Understandable Consensus Algorithm*; "thesis" is *Consensus: Bridging Theory and Practice*.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from raftctl.base.text import natural_key
 from raftctl.client.nodes import RaftEvent
 
 MERGE_WINDOW_MS = 1_000
-"""Equal events of several nodes within this time are one step."""
+"""Matching events within this window are merged into one step."""
 MAX_GAP_MS = 60_000
-"""What happened longer than this before an election is not its cause, and what happens later is not its result."""
+"""Events separated from an election by a longer gap are considered unrelated to it."""
 
 MAX_STEPS = 100
-"""Without a majority, an election can go on for days. If it has more steps, those in the middle are left out."""
+"""Longer elections are truncated in the middle. Without a quorum, one can last for days."""
 
 RULES: dict[str, tuple[str, str, str]] = {
     "started": (
@@ -124,11 +123,11 @@ RULES: dict[str, tuple[str, str, str]] = {
         "Thesis, section 4.2.2",
     ),
 }
-"""For each kind of event: a sentence with words for one and for several nodes, the rule behind it, and its source."""
+"""The description template, Raft rule and citation for each event type."""
 
 STEP_DOWN_EVENTS = frozenset({"heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"})
 LOSS_EVENTS = frozenset({"peer_ended", "transfer_started", "pre_voted", "asks_for_votes"}) | STEP_DOWN_EVENTS
-"""These show that the nodes need a new leader."""
+"""Events that indicate leader loss."""
 VOTE_EVENTS = frozenset(
     {
         "asks_for_pre_votes",
@@ -141,21 +140,21 @@ VOTE_EVENTS = frozenset(
     }
 )
 TRAILING_EVENTS = frozenset({"voted", "refused_vote", "leads", "follows", "term_began"})
-"""These can happen after a node was elected, and still belong to its election."""
+"""Events that can belong to an election even after it has been won."""
 PLURAL_FORMS = re.compile(r"\[(.*?)\|(.*?)\]")
-"""The words for one and for several nodes in `RULES`."""
+"""Matches ``[singular|plural]`` in `RULES`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What one or several nodes do at about the same time.
+    """An action that one or more nodes take at about the same time.
 
     Attributes:
-        event: the kind of the events, for example ``voted``.
-        nodes: the nodes that do it.
-        peers: the other nodes in it, for example the candidate that gets the votes.
-        rule: why they do it.
-        source: where the paper or the thesis explains this rule.
+        event: the event type, such as ``voted``.
+        nodes: the acting nodes.
+        peers: the other nodes involved, such as the candidate voted for.
+        rule: the Raft rule that applies.
+        source: the rule's section in the paper or thesis.
     """
 
     at_ms: float
@@ -169,12 +168,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """How a node became the leader.
-
-    Attributes:
-        leader: None as long as no node is elected.
-        term: the term of the new leader, or of the latest try.
-    """
+    """A leader election. While it is undecided, `leader` is None and `term` is the latest candidate's term."""
 
     leader: str | None
     term: int
@@ -182,11 +176,7 @@ class Election:
 
 
 def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
-    """Return all elections, oldest first. The last one may still go on.
-
-    Args:
-        events: the events of all nodes, sorted by time.
-    """
+    """Group chronologically sorted events into elections, oldest first. The last one may be undecided."""
     rounds = [_Round()]
     last_round, next_round = rounds[0], _Round()
     for event in events:
@@ -198,7 +188,7 @@ def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
         elif last_round.includes(event):
             last_round.add(event)
         elif event.event == "transfer_failed":
-            next_round = _Round()  # the leader goes on
+            next_round = _Round()  # the leader is unchanged
         elif last_round.is_challenged_by(event) or (event.event == "started" and next_round.needs_leader):
             if not next_round.needs_leader and next_round.is_stale_at(event):
                 next_round = _Round()
@@ -216,7 +206,7 @@ class _Round:
         self.term = 0
         self.events: list[RaftEvent] = []
         self.needs_leader = False
-        """Whether the nodes need a new leader. A node that is cut off asks for pre-votes, but no other node agrees."""
+        """A pre-vote request alone does not set this: a partitioned node sends them, but nobody grants them."""
 
     def add(self, event: RaftEvent) -> None:
         self.events.append(event)
@@ -224,21 +214,21 @@ class _Round:
         self.term = max(self.term, event.term)
 
     def is_stale_at(self, event: RaftEvent) -> bool:
-        """Whether the last event was so long before this one that they have nothing to do with each other."""
+        """Return whether `event` is too long after this round's last event to be related."""
         return bool(self.events) and event.at_ms - self.events[-1].at_ms > MAX_GAP_MS
 
     def includes(self, event: RaftEvent) -> bool:
-        """Whether an event still belongs to this election, although a node was elected before it."""
+        """Return whether `event` still belongs to this already decided election."""
         if self.leader is None or self.is_stale_at(event):
             return False
         if event.event in STEP_DOWN_EVENTS:
-            return event.node != self.leader  # an earlier leader notices that it was replaced
+            return event.node != self.leader  # a deposed leader steps down
         if event.event == "term_began" and event.node != self.leader:
-            return False  # the followers notice the same a moment later
+            return False  # followers report the same commit a moment later
         return event.event in TRAILING_EVENTS and event.term == self.term
 
     def is_challenged_by(self, event: RaftEvent) -> bool:
-        """Whether an event can be the reason why the leader of this election is replaced, or a part of the next one."""
+        """Return whether `event` could depose this round's leader or belong to the next election."""
         if event.event in ("peer_ended", "leader_silent"):
             return self.leader in event.peers
         if event.event in {"cut", "healed", "transfer_started"} | STEP_DOWN_EVENTS:
@@ -249,7 +239,7 @@ class _Round:
 
 
 def _merge_steps(events: Iterable[RaftEvent]) -> tuple[Step, ...]:
-    """Collect equal events of several nodes in one step, also if there are others between them."""
+    """Merge matching events into steps, even if other events are interleaved."""
     groups: list[list[RaftEvent]] = []
     open_groups: dict[tuple[object, ...], list[RaftEvent]] = {}
     for event in events:
@@ -278,5 +268,5 @@ def _build_step(events: Sequence[RaftEvent]) -> Step:
 
 
 def _join_names(names: Sequence[str]) -> str:
-    """Return names as text: ``n1, n2 and n3``."""
+    """Format names as ``n1, n2 and n3``."""
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))

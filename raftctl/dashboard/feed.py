@@ -1,12 +1,10 @@
-"""Everything that the pages show, from one connection to the cluster.
+"""The dashboard's live feed, fanned out from a single cluster connection.
 
-A page gets messages, one JSON object in each line. The first has everything so far: all attempts, the latest Raft
-events and elections, the ends of all logs, and the state of the cluster. Each later message has what has changed since
-then. The feed creates the first message and registers the page without a pause in between, so a page misses nothing and
-gets nothing twice. Each message has the time at which it was made, so `raftctl record` can write them to a file as they
-are.
+Subscribers receive newline-delimited JSON. The first message is a snapshot of all attempts, recent Raft events and
+elections, log tails and the cluster state; later messages are deltas. Taking the snapshot and subscribing is atomic, so
+nothing is missed or duplicated. Messages are timestamped, which lets `raftctl record` store them verbatim.
 
-While no page is open, the feed does not ask the cluster.
+The cluster is only queried while there are subscribers.
 """
 
 from __future__ import annotations
@@ -31,38 +29,34 @@ from raftctl.dashboard.state import dump_state
 
 POLL_INTERVAL_S = 0.7
 BATCH_DELAY_S = 0.2
-"""Changes of attempts are collected for this long, and then sent together."""
+"""How long attempt updates are batched before they are sent."""
 RETRY_DELAY_S = 0.5
 KEEPALIVE_S = 20.0
-"""A page gets a message at least this often. Proxies end a connection that is silent for a minute."""
+"""The maximum interval between messages. Proxies close connections that are idle for a minute."""
 MAX_RAFT_EVENTS = 10_000
 MAX_ELECTIONS = 10
 MAX_TITLES = 1_000
 MAX_ATTEMPTS = 100_000
-"""If there are more attempts than this, and twice as many as at first, the history is read again.
-
-Otherwise a feed would keep the attempts of all tasks that the cluster has deleted.
-"""
+"""The history is reloaded, dropping evicted tasks, once it exceeds both this and twice its initial size."""
 MAX_REASONS = 1_000
 MAX_PENDING_TASKS = 20
 MAX_JOBS = 20
 MAX_BACKLOG = 500
-"""If a page has not read this many messages, it gets everything again instead of them."""
+"""A subscriber that falls this many messages behind is resynchronized with a snapshot."""
 
 Data = dict[str, Any]
 
 
 class Feed:
-    """Collects what happens in a cluster, and sends it to all open pages.
+    """Collects cluster activity and broadcasts it to all subscribers.
 
     Args:
-        client: the connection to the cluster.
-        cluster: the name of the cluster on the pages.
-        node_actions: what pages can do to the processes of nodes, such as ``kill``.
-        is_slow: whether the cluster was started with ``--slow``, to watch Raft.
+        cluster: the cluster's display name.
+        node_actions: the available node actions, such as ``kill``.
+        is_slow: whether the cluster was started with ``--slow`` to demonstrate Raft.
 
     Attributes:
-        reads: asks a follower.
+        reads: routes reads to a follower.
     """
 
     def __init__(
@@ -79,13 +73,13 @@ class Feed:
     def _reset(self) -> None:
         self._attempts = AttemptTable()
         self._changed_rows: dict[Row, Row] = {}
-        """The rows that have changed since the last message, by task and attempt."""
+        """Unsent rows, keyed by task and attempt."""
         self._titles: dict[int, str] = {}
-        """The titles of the latest tasks. A history has only names: ``shell``, and not ``python train.py 7``."""
+        """Recent task titles, such as ``python train.py 7``. The history only has names, such as ``shell``."""
         self._labels: dict[int, str] = {}
-        """The values of the latest tasks that have any, for their bars."""
+        """Recent tasks' sweep values, used as timeline labels."""
         self._reasons: dict[int, str] = {}
-        """Why the latest failed tasks have failed."""
+        """Recent failure reasons."""
         self._raft_events: dict[tuple[str, int, int], RaftEvent] = {}
         self._elections: list[Election] = []
         self._logs: dict[str, LogTail] = {}
@@ -93,10 +87,10 @@ class Feed:
         self._errors: dict[str, str] = {}
 
     async def messages(self) -> AsyncGenerator[bytes, None]:
-        """Yield the messages for a new page, each as a line of JSON."""
+        """Subscribe to the feed, yielding JSON lines."""
         if not self._subscribers:
             self._start()
-        self._flush_rows()  # to the other pages: the first message of this page contains them
+        self._flush_rows()  # to existing subscribers only; the snapshot includes these rows
         queue: asyncio.Queue[bytes] = asyncio.Queue(MAX_BACKLOG)
         queue.put_nowait(self._encode_snapshot())
         self._subscribers.add(queue)
@@ -113,7 +107,7 @@ class Feed:
             if not self._subscribers:
                 await self.stop()
 
-    # --- asking the cluster -------------------------------------------------------------------------------------------
+    # --- collecting ---------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
         self._reset()
@@ -125,14 +119,14 @@ class Feed:
         ]
 
     async def stop(self) -> None:
-        """Stop asking the cluster, until the next page opens."""
+        """Stop collecting until the next subscriber arrives."""
         collectors, self._collectors = self._collectors, []
         for task in collectors:
             task.cancel()
         await asyncio.gather(*collectors, return_exceptions=True)
 
     async def _supervise(self, source: str, collect: Callable[[], Awaitable[None]]) -> None:
-        """Call `ask` again whenever it has failed, and show its error on the pages until it works."""
+        """Restart a collector whenever it returns or raises a RaftdError, and report errors to subscribers."""
         while True:
             try:
                 await collect()
@@ -144,7 +138,7 @@ class Feed:
             await asyncio.sleep(RETRY_DELAY_S)
 
     def _set_error(self, source: str, message: str = "") -> None:
-        """Note a problem of one part, or with an empty text that it works. Tell the pages if they show another text."""
+        """Set or clear a collector's error, and notify subscribers if the displayed error changes."""
         previous = self._first_error
         self._errors[source] = message
         if self._first_error != previous:
@@ -155,7 +149,7 @@ class Feed:
         return next(filter(None, self._errors.values()), "")
 
     async def _follow_tasks(self) -> None:
-        """Read all attempts, and then each change. Return if changes are missing, or if there are too many attempts."""
+        """Load the attempt history and follow changes. Returns to force a reload after a gap or excessive growth."""
         history = await self._client.attempts()
         for states, limit in (((), MAX_TITLES), ((TaskState.FAILED,), MAX_REASONS)):
             tasks = self._client.tasks(states=states, limit=limit, newest_first=True, stale=True)
@@ -174,7 +168,7 @@ class Feed:
                     if change.task is not None:
                         self._record_task(change.task)
                     elif not change.change.startswith("job"):
-                        self._poll_soon.set()  # a node has another state, or another node leads
+                        self._poll_soon.set()  # a node or leader change
                 if len(self._attempts) > max(MAX_ATTEMPTS, 2 * len(history)):
                     return
 
@@ -213,7 +207,7 @@ class Feed:
         while True:
             status = await self.reads.status(recent_count=MAX_PENDING_TASKS)
             jobs = await self.reads.newest_jobs(MAX_JOBS)
-            if len(jobs) == MAX_JOBS:  # a long job must not vanish because many short ones came after it
+            if len(jobs) == MAX_JOBS:  # keep newer short jobs from crowding out a long-running one
                 unfinished = await self.reads.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._set_error("state")
@@ -225,14 +219,14 @@ class Feed:
             try:
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._poll_soon.wait()
-                await asyncio.sleep(BATCH_DELAY_S)  # several changes often come together
+                await asyncio.sleep(BATCH_DELAY_S)  # changes tend to arrive in bursts
             except TimeoutError:
                 continue
 
-    # --- sending ------------------------------------------------------------------------------------------------------
+    # --- broadcasting -------------------------------------------------------------------------------------------------
 
     def _record_task(self, task: Task) -> None:
-        """Remember what has changed, and send it together with the changes of the next moment."""
+        """Add a task's changes to the next batch."""
         self._cache_strings(task)
         rows = self._attempts.update(task)
         if rows and not self._changed_rows:
@@ -264,7 +258,7 @@ class Feed:
         )
 
     def _encode_snapshot(self) -> bytes:
-        """Return the first message for a page. There must be no unsent rows."""
+        """Encode the full state. Pending rows must be flushed first."""
         self._attempts.take_new_strings()
         return _encode(
             {
@@ -294,15 +288,15 @@ class Feed:
                 queue.put_nowait(line)
 
     def _resync(self, queue: asyncio.Queue[bytes]) -> None:
-        """Send everything to a page, instead of the messages that it has not read."""
-        self._flush_rows()  # to the other pages, with the new texts: `_encode_snapshot` marks these as sent
+        """Replace a subscriber's backlog with a snapshot."""
+        self._flush_rows()  # other subscribers need the new strings, which the snapshot marks as sent
         while not queue.empty():
             queue.get_nowait()
         queue.put_nowait(self._encode_snapshot())
 
 
 def _put_lru(cache: dict[int, str], task_id: int, text: str, limit: int) -> None:
-    """Add the text of a task as the latest one, and forget the oldest one if there are more than `count`."""
+    """Insert an entry as the newest, evicting the oldest if the cache exceeds `limit`."""
     cache.pop(task_id, None)
     cache[task_id] = text
     if len(cache) > limit:
@@ -310,5 +304,5 @@ def _put_lru(cache: dict[int, str], task_id: int, text: str, limit: int) -> None
 
 
 def _encode(message: Data) -> bytes:
-    """Return a message as it is sent, with the time."""
+    """Encode a message as a timestamped JSON line."""
     return msgspec.json.encode({"now": now_ms(), **message}) + b"\n"

@@ -1,4 +1,4 @@
-"""The last entries in the logs of all nodes: only their terms, and which of them are committed."""
+"""Raft log tails for the dashboard: entry terms and commit indexes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ TAIL_LENGTH = 60
 
 @dataclass(frozen=True, slots=True)
 class LogTail:
-    """The end of one node's log.
+    """The tail of one node's log.
 
     Attributes:
-        terms: the terms of the last entries.
-        last_index: the index of the last of them.
-        commit_index: entries with a higher index are not committed, as far as this node knows.
-        known_at_ms: None if the node answers; otherwise when it last did.
+        terms: the entries' terms, up to `last_index`.
+        commit_index: the highest index that this node knows to be committed.
+        known_at_ms: when the node stopped responding; None if it is reachable.
     """
 
     node: str
@@ -35,11 +34,11 @@ class LogTail:
 async def read_logs(
     client: AsyncClient, nodes: Iterable[str], absent: Collection[str], previous: Mapping[str, LogTail]
 ) -> dict[str, LogTail]:
-    """Ask all nodes at the same moment; otherwise some logs would seem to be shorter.
+    """Read all log tails concurrently. Sequential reads would make some nodes appear to lag.
 
     Args:
-        absent: nodes that are not asked, because they are down or paused.
-        before: the earlier result. It has the last known logs of the nodes that do not answer now.
+        absent: nodes to skip because they are down or paused.
+        previous: the last result, used as a fallback for unreachable nodes.
     """
 
     async def read(node: str) -> LogTail:
@@ -51,7 +50,7 @@ async def read_logs(
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)
         except (Unavailable, NodeNotFound):
-            pass  # the page shows that the node does not answer
+            pass  # reported through `known_at_ms`
         tail = previous.get(node, LogTail(node))
         return tail if tail.known_at_ms is not None else replace(tail, known_at_ms=now_ms())
 

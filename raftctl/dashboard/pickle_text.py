@@ -1,7 +1,7 @@
-"""Describes the result of a Python function without unpickling it, because unpickling can run any code.
+"""Previews a pickled result without unpickling it, which could execute arbitrary code.
 
-A pickle is a program for a stack machine. `pickletools` reads its instructions, and says what each takes from the
-stack. Here they build a tree of texts instead of objects: ``{'acc': 0.93, 'loss': Decimal('0.1')}``.
+A pickle is a stack machine program. This module interprets its opcodes symbolically, using the stack effects from
+`pickletools`, and builds strings instead of objects: ``{'acc': 0.93, 'loss': Decimal('0.1')}``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MUTATING_OPCODES = ("APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS", "BU
 
 @dataclass(slots=True)
 class _Value:
-    """A text, and the items that follow it in brackets. If `has_keys`, keys and values alternate."""
+    """A symbolic value: `text` followed by bracketed `items`. If `has_keys`, keys and values alternate."""
 
     text: str
     brackets: str = ""
@@ -35,8 +35,8 @@ class _Value:
 
 
 def describe(data: bytes) -> str:
-    """Return a pickled value about as Python prints it. A large value is shortened, and any bytes are accepted."""
-    stacks: list[list[_Value]] = [[]]  # each mark begins a new one
+    """Return an approximate, possibly truncated ``repr`` of a pickled value. Accepts arbitrary bytes."""
+    stacks: list[list[_Value]] = [[]]  # each MARK opens a new stack
     memo: dict[object, _Value] = {}
     try:
         for opcode, argument, _ in islice(pickletools.genops(data), MAX_OPCODES):
@@ -62,7 +62,7 @@ def describe(data: bytes) -> str:
 
 
 def _evaluate(opcode: pickletools.OpcodeInfo, argument: object, operands: list[_Value]) -> _Value:
-    """Return what an instruction puts on the stack."""
+    """Return the value that an opcode pushes."""
     kind = opcode.stack_after[0].name
     if opcode.name in _MUTATING_OPCODES:
         operands[0].items += operands[1:]
@@ -85,7 +85,7 @@ def _evaluate(opcode: pickletools.OpcodeInfo, argument: object, operands: list[_
 
 
 def _decode_numpy_scalar(function: _Value, arguments: _Value) -> _Value | None:
-    """Return the number if this call makes one of NumPy, such as the result of ``mean``. It is stored as bytes."""
+    """Decode a NumPy scalar, which is pickled as raw bytes. Returns None for any other call."""
     if not function.text.endswith("multiarray.scalar"):
         return None
     dtype, payload = arguments.items
@@ -94,7 +94,7 @@ def _decode_numpy_scalar(function: _Value, arguments: _Value) -> _Value | None:
 
 
 def _iter_tokens(value: _Value, depth: int) -> Iterator[str]:
-    """Yield the text of a value. The depth is limited, because a list can contain itself."""
+    """Yield a value's text. The depth limit guards against reference cycles."""
     yield value.text + value.brackets[:1]
     for position, item in enumerate(value.items if depth else [_Value("…")] if value.items else []):
         if position:

@@ -1,7 +1,4 @@
-"""Recordings: what pages show, in a file.
-
-A recording contains the messages that pages get (see `feed`), compressed with gzip. Each message has its time.
-"""
+"""Dashboard recordings: the timestamped messages from `feed`, compressed with gzip."""
 
 from __future__ import annotations
 
@@ -18,26 +15,23 @@ from raftctl.errors import CliError, attach_filename
 from raftd.base.bounded_read import decode, open_input
 
 GZIP_LEVEL = 6
-"""A higher level needs much more time for the history of a large cluster, and saves little."""
+"""Higher levels are much slower on a large history and save little space."""
 
 MAX_MESSAGE_BYTES = 128 * 1024 * 1024
 MAX_TOTAL_BYTES = 1024 * 1024 * 1024
 MAX_MESSAGES = 2_000_000
-"""The limits for unpacked messages. A small file can unpack to a thousand times its size, and a page keeps it all."""
+"""Decompression limits: a file can expand a thousandfold, and the browser holds all of it in memory."""
 
 
 class _Message(msgspec.Struct):
-    """The keys that every message has."""
+    """The fields common to all messages."""
 
     type: str
     now: int
 
 
 async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) -> None:
-    """Write messages to a file until this is cancelled.
-
-    The file can be read at any time, also if this process is killed: it has all messages that have arrived.
-    """
+    """Write messages until cancelled. Each is flushed, so the file stays readable even if the process is killed."""
     with gzip.GzipFile(fileobj=file, mode="wb", compresslevel=GZIP_LEVEL) as compressed:
         async with aclosing(messages):
             async for message in messages:
@@ -46,13 +40,10 @@ async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) 
 
 
 def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> Iterator[bytes]:
-    """Yield the messages of a recording, each as a line of JSON.
-
-    Args:
-        warn: is called with a warning if the recording has no end.
+    """Yield a recording's messages as JSON lines, calling `warn` if it is truncated.
 
     Raises:
-        CliError: the file is not a recording, is damaged, or is too large.
+        CliError: the file is not a recording, is corrupt, or is too large.
     """
     count = total_bytes = 0
     with attach_filename(path), open_input(path) as compressed, gzip.open(compressed) as file:

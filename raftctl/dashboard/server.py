@@ -1,4 +1,4 @@
-"""The server of the pages: their files, the messages of `feed`, details on request, and actions."""
+"""The dashboard's HTTP server: static files, the live feed, queries and actions."""
 
 from __future__ import annotations
 
@@ -39,16 +39,15 @@ MAX_BODY_BYTES = 1024 * 1024
 MAX_RESULT_BYTES = 32 * 1024 * 1024
 
 NodeAction = Callable[[str], Awaitable[None]]
-"""Does something to the node with this name."""
+"""An action that takes a node name."""
 
 
 class Dashboard:
-    """Answers the requests of the pages.
+    """The dashboard's request handlers.
 
     Args:
-        client: the connection to the cluster.
-        cluster: the name of the cluster on the pages.
-        node_actions: what pages can do to the nodes if this machine runs them, such as ``kill`` and ``start``.
+        cluster: the cluster's display name.
+        node_actions: the actions available for local nodes, such as ``kill`` and ``start``.
         is_slow: whether the cluster was started with ``--slow``.
         command_prefix: ``raftctl`` with its target flags, for the hints in the browser.
     """
@@ -70,8 +69,8 @@ class Dashboard:
         self._queries = TaskQueries(client, self.feed.reads)
 
     def create_app(self, port: int, token: str, url: str = "") -> AccessMiddleware:
-        """Return the application for a server. `Access` explains the arguments."""
-        # Without a base, an address that lacks its last slash would look for the files one level higher.
+        """Create the ASGI application. See `AccessMiddleware` for the arguments."""
+        # Without <base>, a URL with no trailing slash would resolve assets against its parent path.
         base = f'<base href="{urlsplit(url).path}/">'
         index = (STATIC_DIR / "index.html").read_text("utf-8").replace("<title>", f"{base}<title>")
         routes = [
@@ -102,7 +101,7 @@ class Dashboard:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
 
     async def _get_task(self, request: Request) -> Response:
-        """Return one task, and why it waits if it has not ended."""
+        """Return a task, with a scheduling explanation if it is unfinished."""
         task = await self._client.task(request.path_params["id"])
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
@@ -120,7 +119,7 @@ class Dashboard:
         return JSONResponse(dump_job_row(job))
 
     async def _stream_output(self, request: Request) -> Response:
-        """Return what a task has written, and continue until it ends."""
+        """Stream a task's output until it finishes."""
         return StreamingResponse(self._iter_output(request.path_params["id"]), media_type="text/plain")
 
     async def _iter_output(self, task_id: str) -> AsyncGenerator[bytes, None]:
@@ -128,7 +127,7 @@ class Dashboard:
             async with aclosing(self._client.logs(task_id, follow=True)) as chunks:
                 async for chunk in chunks:
                     yield chunk.data
-        except RaftdError as error:  # the response has begun, so its status cannot say this any more
+        except RaftdError as error:  # the status code has already been sent
             yield f"\n[the rest cannot be read: {error.message}]\n".encode()
 
     async def _get_result(self, request: Request) -> Response:
@@ -150,7 +149,7 @@ class Dashboard:
         return JSONResponse(data.dump(await self._client.admin.node_info(request.path_params["name"])))
 
     async def _apply(self, operation: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
-        """Cancel, pause or resume the tasks and jobs in the body, a list of ids."""
+        """Cancel, pause or resume the tasks and jobs listed in the request body."""
         replies = await operation(*await _read_ids(request))
         for reply in replies:
             if reply.error is not None:
@@ -158,10 +157,10 @@ class Dashboard:
         return JSONResponse({"count": sum(reply.count for reply in replies)})
 
     async def _retry(self, request: Request) -> Response:
-        """Submit the tasks and the failed tasks of the jobs in the body again, a list of ids. Return the new ones.
+        """Retry the listed tasks, and the failed tasks of the listed jobs. Return the new ids.
 
-        If the cluster refuses some of them, continue with the others, and then report the first refusal. Otherwise the
-        user would repeat the request, and the tasks before the refused one would run twice.
+        A rejected id does not abort the batch; the first error is reported at the end. Otherwise the user would repeat
+        the request and run the earlier tasks twice.
         """
         errors: list[RaftdError] = []
         retries: list[Accepted] = []
@@ -171,7 +170,7 @@ class Dashboard:
             except RaftdError as error:
                 errors.append(error)
                 if isinstance(error, Unavailable):
-                    break  # the next ones would fail too, each after a timeout
+                    break  # each remaining request would also time out
         if errors and retries:
             raise InvalidRequest(f"only {len(retries):,} were submitted again: {errors[0].message}")
         if errors:
@@ -199,7 +198,7 @@ class Dashboard:
 
 
 async def _search(query: Callable[[TaskFilter], Coroutine[Any, Any, Data]], request: Request) -> Response:
-    """Answer a question about many tasks. Stop if the page has given up: it asks again when the user types."""
+    """Run a task query, cancelling it on disconnect. The browser aborts superseded searches as the user types."""
 
     async def wait_for_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
@@ -228,7 +227,7 @@ async def _read_ids(request: Request) -> list[str]:
 
 
 async def _handle_error(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
-    """Return the error of a request to the cluster, so that the page can show it."""
+    """Convert a RaftdError to a JSON error response."""
     assert isinstance(error, RaftdError)
     return JSONResponse(
         {"message": error.message, "try": qualify(error.try_)}, 503 if isinstance(error, Unavailable) else 400
@@ -236,28 +235,24 @@ async def _handle_error(qualify: Callable[[str], str], _: Request, error: Except
 
 
 def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:
-    """Return the application for a server that has only one page, which contains a recording.
+    """Create an application that serves a standalone recording.
 
-    The token is in the path: a browser sends no header of ours when it opens a page.
+    The token is part of the path, because browser navigation cannot send custom headers.
     """
-    # The page has a stricter policy than this server's other pages. But only a header can forbid frames.
+    # The document embeds its own, stricter CSP, but frame-ancestors only works as a header.
     response = HTMLResponse(html, headers={"content-security-policy": "frame-ancestors 'none'"})
     return AccessMiddleware(Starlette(routes=[Route(f"/page/{token}", lambda _: response)]), port, token)
 
 
 class _Server(uvicorn.Server):
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Stop the server, and cancel the requests of open pages: they would never end."""
-        logging.getLogger("uvicorn.error").disabled = True  # it would print a traceback for each of them
+        """Shut down, cancelling open streams, which would otherwise never finish."""
+        logging.getLogger("uvicorn.error").disabled = True  # suppress a traceback per cancelled stream
         await super().shutdown(sockets)
 
 
 async def serve(app: ASGIApp, listener: socket.socket) -> None:
-    """Answer requests until the program is interrupted.
-
-    Args:
-        listening: a socket that is bound to a port of 127.0.0.1.
-    """
+    """Serve `app` on a bound loopback socket until interrupted."""
     config = uvicorn.Config(
         app, log_config=None, lifespan="off", timeout_graceful_shutdown=0, proxy_headers=False
     )

@@ -1,7 +1,6 @@
-"""The page of a recording, as one file that opens without a server.
+"""Bundles the dashboard and a recording into one self-contained HTML file.
 
-It contains the style sheet, all scripts and the recording. Its Content-Security-Policy allows no requests, and only
-these scripts, so that names of tasks can never run as a script.
+Its Content-Security-Policy blocks all requests and allows only the bundled scripts, so task names cannot inject code.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from raftctl.dashboard.recording import GZIP_LEVEL
 
 STATIC_DIR = Path(__file__).parent / "page"
 MODULE_OVERRIDES = {"connection.js": "recording.js"}
-"""The messages come from the recording, and not from a server."""
+"""Replaces the server connection with the recording."""
 
 _IMPORT = re.compile(r"^import \{\s*(\w+(?:,\s+\w+)*),?\s*\} from '\./([\w-]+\.js)'$", re.MULTILINE)
 _EXPORT = re.compile(r"^export (?=(?:async )?(?:function\*?|class|const) (\w+))", re.MULTILINE)
@@ -26,14 +25,14 @@ _UNSUPPORTED = re.compile(r"^(?:import|export)\b.*", re.MULTILINE)
 
 
 def build_replay_html(messages: Iterable[bytes]) -> str:
-    """Return a page that plays these messages."""
+    """Return an HTML document that replays `messages`."""
     style = (STATIC_DIR / "style.css").read_text(encoding="utf-8")
     script = bundle_modules("main.js")
     policy = (
         f"default-src 'none'; script-src '{_hash_for_csp(script)}'; style-src '{_hash_for_csp(style)}'; img-src blob: data:; "
         "base-uri 'none'; form-action 'none'"
     )
-    # The recording is base64, so it cannot contain the end of its element.
+    # Base64 guarantees that the recording cannot contain a closing tag.
     compressed = BytesIO()
     with gzip.GzipFile(fileobj=compressed, mode="wb", compresslevel=GZIP_LEVEL) as file:
         file.writelines(messages)
@@ -54,14 +53,14 @@ def build_replay_html(messages: Iterable[bytes]) -> str:
 
 
 def _hash_for_csp(text: str) -> str:
-    """Return the hash with which a Content-Security-Policy allows the text of an element."""
+    """Return the CSP hash source for an inline script or style sheet."""
     return f"sha256-{b64encode(sha256(text.encode()).digest()).decode()}"
 
 
 def bundle_modules(name: str) -> str:
-    """Return one script that does what a module of the page does, with all modules that it imports.
+    """Bundle a JavaScript module and its transitive imports into one script.
 
-    Modules cannot import each other without a server. So each becomes a function that returns what the module exports.
+    ES module imports need a server, so each module is wrapped in a function that returns its exports.
     """
     functions: list[str] = []
     seen: set[str] = set()

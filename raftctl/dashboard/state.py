@@ -1,4 +1,4 @@
-"""The state of the cluster, as pages get it."""
+"""Serializes the cluster state for the dashboard."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ Data = dict[str, Any]
 
 
 def dump_state(status: Status, jobs: Iterable[Job], absent: Mapping[str, str], identity: WhoAmI) -> Data:
-    """Return the state of the cluster.
+    """Return the payload of a ``state`` message.
 
     Args:
-        jobs: the latest jobs.
-        absent: the nodes of this machine that are down or paused. The cluster notices this only later.
-        me: the user of the page. It shows only the buttons that this user may use.
+        jobs: the most recent jobs.
+        absent: local nodes known to be down or paused, which the cluster may not have detected yet.
+        identity: the dashboard's user, whose role determines the available buttons.
     """
     leader = status.leader if status.leader not in absent else None
     return {
@@ -44,7 +44,7 @@ def _is_schedulable(row: NodeRow, absent: Mapping[str, str]) -> bool:
 
 
 def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
-    """Return the free memory and GPUs of these nodes as names and texts, if tasks ask for them."""
+    """Return (label, amount) pairs for free memory and GPUs, if any task requests them."""
     memory, gpus = resources.format_free(rows)
     return [("memory", memory)] * status.needs_memory + [("GPUs", gpus)] * status.needs_gpus
 
@@ -62,7 +62,7 @@ def _dump_node(status: Status, row: NodeRow, absent: Mapping[str, str]) -> Data:
 
 
 def dump_job_row(job: Job) -> Data:
-    """Return a job, as the list of jobs shows it."""
+    """Serialize a job for the job list."""
     return {
         "id": parse_id(job.job_id),
         "title": job.title,

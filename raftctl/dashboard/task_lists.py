@@ -1,4 +1,4 @@
-"""The list of tasks on the page: its rows, the reasons of its failures, and the tasks that one button changes."""
+"""Queries behind the dashboard's task list: rows, failure groups and bulk selections."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ Data = dict[str, Any]
 
 
 class TaskFilter(msgspec.Struct, frozen=True):
-    """The tasks that a page asks for. An empty field selects all.
+    """A task list filter. Empty fields match everything.
 
     Attributes:
-        ids: ids of tasks, separated by commas.
-        search: as in `AsyncClient.tasks`.
-        limit: the number of rows.
+        ids: comma-separated task ids.
+        search: see `AsyncClient.tasks`.
+        limit: the maximum number of rows.
     """
 
     state: Literal["pending", "running", "succeeded", "failed", "cancelled", "scheduled", ""] = ""
@@ -40,7 +40,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
 
 
 def parse_filter(query: Mapping[str, str]) -> TaskFilter:
-    """Return the filter in the query of a request. Raises InvalidRequest."""
+    """Parse a filter from query parameters. Raises InvalidRequest."""
     try:
         return msgspec.convert(dict(query), TaskFilter, strict=False)
     except msgspec.ValidationError as error:
@@ -48,7 +48,7 @@ def parse_filter(query: Mapping[str, str]) -> TaskFilter:
 
 
 class TaskQueries:
-    """Answers the questions of pages about many tasks. The cluster does the filtering."""
+    """Runs the dashboard's task queries. Filtering happens in the cluster."""
 
     def __init__(self, client: AsyncClient, follower: FollowerReads) -> None:
         self._client = client
@@ -57,7 +57,7 @@ class TaskQueries:
     def _find(
         self, query: TaskFilter, states: Sequence[TaskState], limit: int | None
     ) -> AsyncGenerator[Task, None]:
-        """Yield the newest tasks. Without a limit they are about to be changed, so the answer must not be stale."""
+        """Yield matching tasks, newest first. Unlimited queries drive bulk actions, so they must not be stale."""
         return self._client.tasks(
             states=states,
             job_id=query.job,
@@ -70,7 +70,7 @@ class TaskQueries:
         )
 
     async def list_rows(self, query: TaskFilter) -> Data:
-        """Return the running tasks, then the newest others, and whether there are more."""
+        """Return a page of tasks, running ones first and then the newest, and whether more exist."""
         find = partial(self._find, query, limit=query.limit + 1)
         searches = [[TaskState(query.state)]] if query.state else [[TaskState.RUNNING], []]
         tasks = list({task.task_id: task for states in searches async for task in find(states)}.values())
@@ -99,7 +99,7 @@ class TaskQueries:
         }
 
     async def list_failures(self, query: TaskFilter) -> Data:
-        """Return the latest failed tasks grouped by reason, newest first, and whether there may be earlier ones."""
+        """Return recent failures grouped by reason, newest first, and whether older ones may exist."""
         tasks = [task async for task in self._find(query, [TaskState.FAILED], MAX_FAILURES)]
         groups = sorted(
             failure_groups.group_failures(tasks), key=lambda group: -parse_id(group.tasks[0].task_id)
@@ -110,9 +110,9 @@ class TaskQueries:
         return {"groups": rows, "more": len(tasks) == MAX_FAILURES}
 
     async def select_all(self, query: TaskFilter) -> Data:
-        """Return the ids with which a page cancels or retries all tasks in one state, and the number of these tasks.
+        """Return the ids and task count for a bulk cancel or retry of all matching tasks in one state.
 
-        Most waiting tasks of a large job have no record yet, so they can only be cancelled with their whole job.
+        Most pending tasks of a large job have no record yet, so they can only be cancelled with the whole job.
         """
         if not query.state:
             raise InvalidRequest("the filter needs a state")

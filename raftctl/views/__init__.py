@@ -1,7 +1,6 @@
-"""Converts values of the SDK to what commands print: tables for people (rich), and plain values for JSON (`data`).
+"""Presentation of SDK values: ``render_*`` returns rich renderables, ``format_*`` strings and ``dump_*`` JSON data.
 
-Commands write ``views.tasks.job(...)``. This imports the module at its first use, so a command that prints no table
-does not import rich.
+Submodules load lazily on attribute access, so a command that prints no table does not import rich.
 """
 
 from importlib import import_module
@@ -9,7 +8,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-# ruff: noqa:F401  # type checkers and editors find the modules through this import
+# ruff: noqa:F401  # imported for type checkers and editors
 if TYPE_CHECKING:
     from raftctl.views import data, failures, nodes, raft, raft_events, raft_log, status, style, tasks
 

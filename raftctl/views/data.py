@@ -1,8 +1,7 @@
-"""What ``-o json`` prints: plain values, made from the values of the SDK.
+"""Serializes SDK values for ``-o json``.
 
-The names of fields are the keys, so that a new field is printed without any code here. Functions are only needed for
-keys with another name or a computed value. The keys are a contract (``docs/cli.md``): they may be added, but not
-renamed. None means that something is unknown or has not happened.
+Field names become keys automatically; only renamed or computed keys need code here. Keys are a stable interface
+(``docs/cli.md``): they may be added but not renamed. None means "unknown" or "not yet".
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ from raftctl.views.occupancy import classify_nodes
 Data = dict[str, Any]
 
 _TIMESTAMP_FIELDS = ("not_before_ms", "drain_deadline_ms")
-"""Fields that contain a date, like those whose names end in ``_at_ms``. All other ``_ms`` fields are durations."""
+"""Timestamp fields without the ``_at_ms`` suffix. All other ``_ms`` fields are durations."""
 
 _JSON_SCALARS = (str, int, bool, float, type(None))
 
 
 @singledispatch
 def dump(value: Any) -> Any:
-    """Convert a value to types that JSON has, such as lists, strings and numbers."""
+    """Recursively convert a value to JSON-compatible types."""
     match value:
         case Enum() | FencingToken():
             return str(value)
@@ -61,10 +60,10 @@ def dump(value: Any) -> Any:
 
 
 def dump_fields(value: Any, **keys: str) -> Data:
-    """Return the fields of a record by name. A date such as ``ended_at_ms`` becomes ``ended_at``, in ISO 8601.
+    """Convert a record to a dict. Timestamps such as ``ended_at_ms`` become ``ended_at``, in ISO 8601.
 
     Args:
-        keys: other keys for some fields; an empty one leaves the field out.
+        keys: key overrides by field name. An empty key omits the field.
     """
     result: Data = {}
     for name, default_key, is_timestamp in _inspect_fields(value.__class__):
@@ -79,7 +78,7 @@ def dump_fields(value: Any, **keys: str) -> Data:
 
 @cache
 def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
-    """Return for each field of a dataclass or struct its name, its key, and whether it is a date."""
+    """Return (name, key, is_timestamp) for each field of a dataclass or struct."""
     fields = []
     for name in cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else cls.__dataclass_fields__:
         is_timestamp = name.endswith("_at_ms") or name in _TIMESTAMP_FIELDS
@@ -92,7 +91,7 @@ def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
 
 @dump.register
 def dump_task(task: Task) -> Data:
-    """Return a task with its attempts."""
+    """Serialize a task and its attempts."""
     return {
         **dump_fields(task, waiting_for="after", read="", surroundings_digest=""),
         "name": task.name or None,
@@ -113,11 +112,11 @@ CSV_COLUMNS = (
     "task_id", "job_id", "array_index", "name", "owner", "state", "exit_status", "reason", "node", "submitted_at",
     "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args",
 )  # fmt: skip
-"""The columns of ``-o csv``, before those of the values. Facts about an attempt are those of the last one."""
+"""The fixed ``-o csv`` columns, followed by sweep values. Attempt fields refer to the last attempt."""
 
 
 def dump_csv_row(task: Task) -> Data:
-    """Return the `COLUMNS` of a task, and its values. A value with the name of such a column is in braces."""
+    """Return a task's CSV row. Sweep value names that collide with a fixed column are wrapped in braces."""
     attempt = task.last_attempt
     fields = (
         {}
@@ -133,7 +132,7 @@ def dump_csv_row(task: Task) -> Data:
 
 @dump.register
 def dump_result(result: TaskResult | None) -> Data | None:
-    """Return a result as the name of its blob or by value: ``text`` if the bytes are UTF-8, else ``base64``."""
+    """Serialize a result as a blob reference or inline: ``text`` if it is valid UTF-8, otherwise ``base64``."""
     if result is None:
         return None
     if result.blob is not None:
@@ -146,7 +145,7 @@ def dump_result(result: TaskResult | None) -> Data | None:
 
 
 def dump_blob(stat: BlobStat) -> Data:
-    """Return a blob with its names and the nodes that have it."""
+    """Serialize a blob's metadata, names and replica locations."""
     return {
         **dump_fields(stat.blob, mode="", modified_ns=""),
         **dump_fields(stat, blob="", local=""),
@@ -155,7 +154,7 @@ def dump_blob(stat: BlobStat) -> Data:
 
 
 def dump_job(job: Job) -> Data:
-    """Return a job with the number of its tasks in each state."""
+    """Serialize a job and its task counts."""
     return {
         **dump_fields(job, first_task_id="", args="", evicted_count="", read=""),
         "name": job.name or None,
@@ -167,7 +166,7 @@ def dump_job(job: Job) -> Data:
 
 
 def dump_failures(group: FailureGroup) -> Data:
-    """Return a group of failed tasks with the same reason."""
+    """Serialize a failure group."""
     return {
         "reason": group.reason or None,
         "count": len(group.tasks),
@@ -177,13 +176,13 @@ def dump_failures(group: FailureGroup) -> Data:
 
 
 def dump_accepted(accepted: Accepted) -> Data:
-    """Return the id of the submitted task, or the id of the submitted job and the ids of its tasks."""
+    """Serialize a submission's task id, or its job id and task ids."""
     omitted = {"task_id": ""} if accepted.job_id else {"job_id": "", "task_ids": ""}
     return dump_fields(accepted, **omitted, revived="", note="")
 
 
 def dump_affected(reply: Affected, count_key: str) -> Data:
-    """Return what a command did to a task or job. `count` is the key for the number of affected tasks."""
+    """Serialize an operation's result, with the number of affected tasks under `count_key`."""
     return {
         **dump_fields(reply, count=count_key, error=""),
         "state": None if reply.state is TaskState.UNKNOWN else str(reply.state),
@@ -192,7 +191,7 @@ def dump_affected(reply: Affected, count_key: str) -> Data:
 
 
 def dump_change(change: Change) -> Data:
-    """Return a change of the cluster's state, with a few fields of its task."""
+    """Serialize a state change with a summary of its task."""
     attempt = change.task.last_attempt if change.task is not None else None
     return {
         "index": change.index,
@@ -210,7 +209,7 @@ def dump_change(change: Change) -> Data:
 
 
 def dump_raft_event(event: RaftEvent) -> Data:
-    """Return a Raft event with the keys of a change. It has no index, because it is not in the log."""
+    """Serialize a Raft event like a change. Its index is null because it is not a log entry."""
     return {
         "index": None,
         **dump_fields(event, event="change", index="entry", at_ms=""),
@@ -219,7 +218,7 @@ def dump_raft_event(event: RaftEvent) -> Data:
 
 
 def dump_explanation(explanation: Explanation) -> Data:
-    """Return the explanation of a task's state."""
+    """Serialize a scheduling explanation."""
     return {
         "task_id": explanation.task.task_id,
         "state": str(explanation.task.state),
@@ -232,7 +231,7 @@ def dump_explanation(explanation: Explanation) -> Data:
 
 
 def dump_status(view: ClusterView, cluster: str) -> Data:
-    """Return the whole state of the cluster."""
+    """Serialize the full cluster status."""
 
     status, occupancy = view.status, classify_nodes(view)
     away = {row.node.name for row in occupancy.away}
@@ -259,13 +258,13 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
 
 
 def dump_node(row: NodeRow, *, answers: bool) -> Data:
-    """Return the cluster's record of a node; `answers` is whether the node answered this client."""
+    """Serialize a node record, including whether the node responded to this client."""
     return {**dump_fields(row, name="id"), "answers": answers}
 
 
 @dump.register
 def dump_node_info(info: NodeInfo) -> Data:
-    """Return what a node says about itself."""
+    """Serialize a node's self-reported state."""
     return {**dump_fields(info, name="id", role="raft_role"), "late_ms": round(info.late_ms, 1)}
 
 
@@ -275,7 +274,7 @@ def _dump_peer(peer: PeerProgress | Member) -> Data:
 
 
 def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster: str) -> Data:
-    """Return the state of Raft on every node, and the names of those that did not answer."""
+    """Serialize each node's Raft state, and list the unreachable nodes."""
     leader = find_leader(infos.values())
     return {
         "cluster": cluster,
@@ -287,7 +286,7 @@ def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster
 
 
 def dump_membership(membership: Membership, cluster: str) -> Data:
-    """Return the members of the cluster. If another node than the leader answered, `stale` is true."""
+    """Serialize the membership, marked as stale unless it came from the leader."""
     return {
         "cluster": cluster,
         "leader": membership.answered_by if membership.leads else None,
@@ -298,10 +297,10 @@ def dump_membership(membership: Membership, cluster: str) -> Data:
 
 
 def dump_setting(setting: Setting) -> Data:
-    """Return a setting of the cluster with its value, its default and its limits."""
+    """Serialize a cluster setting with its default and bounds."""
     return dump_fields(setting, default_value="default")
 
 
 def dump_snapshot(snapshot: SnapshotTaken, cluster: str) -> Data:
-    """Return which entries a new snapshot covers, and where the log begins now."""
+    """Serialize a new snapshot's metadata."""
     return {"cluster": cluster, **dump_fields(snapshot)}

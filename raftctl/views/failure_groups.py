@@ -1,7 +1,7 @@
-"""Groups failed tasks whose reasons are alike: ``5 x ValueError: negative price (97, 194, ...)``.
+"""Groups failed tasks by similar reasons: ``5 x ValueError: negative price (97, 194, ...)``.
 
-Two reasons are alike if they differ only in numbers, ids, paths and names of files: in words that contain a digit or a
-slash, or that end like ``a.png``. Exit statuses must be equal, because a status often has a meaning of its own.
+Reasons match if they differ only in numbers, ids, paths and file names, that is, in tokens with a digit, a slash or a
+file extension. Exit statuses must be equal, because they often identify distinct errors.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from raftctl.base.record import Record
 from raftctl.client.models import Task
 from raftd.scheduler.state.resources import parse_memory_mib
 
-_DELIMITERS = r"\s'\"`()\[\]{}<>,:;="  # the characters that separate words
+_DELIMITERS = r"\s'\"`()\[\]{}<>,:;="
 _VARIABLE_TOKEN = (
     rf"(?<!exit status )(?<![^{_DELIMITERS}])"
-    rf"([^{_DELIMITERS}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_DELIMITERS}]))[^{_DELIMITERS}]*)"  # not zlib.error, which is a class
+    rf"([^{_DELIMITERS}]*(?:[0-9/]|\.(?!error)[a-z]+(?![^{_DELIMITERS}]))[^{_DELIMITERS}]*)"  # zlib.error is a class
 )
 
 
 class FailureGroup(Record):
-    """Tasks that have failed for the same reason.
+    """Tasks that failed for the same reason.
 
     Attributes:
-        reason: their reasons in `brief`. Words that are not the same in all of them are replaced by ``…``.
-        tasks: in the order in which they were given.
+        reason: the shortened reason, with varying tokens replaced by ``…``.
+        tasks: in input order.
     """
 
     reason: str
@@ -33,34 +33,29 @@ class FailureGroup(Record):
 
     @property
     def example(self) -> str:
-        """The reason of the first task, in `brief`. It begins with ``e.g.`` if the others differ from it."""
+        """The first task's shortened reason, prefixed with ``e.g.`` if the reasons vary."""
         first = shorten_reason(self.tasks[0].reason)
         return first if first == self.reason else f"e.g. {first}"
 
 
 def shorten_reason(reason: str) -> str:
-    """Return what a list shows of a reason: its first line, which names the exception.
-
-    ``exit status 1`` is left out if more is known, because most programs end with it after any error.
-    """
+    """Return a reason's first line, which names the exception, without the uninformative ``exit status 1`` prefix."""
     return reason.strip().partition("\n")[0].removeprefix("exit status 1: ")
 
 
 def suggest_mem_flag(tasks: Iterable[Task]) -> str:
-    """Return `` --mem 160M`` with the largest size that the reasons of these tasks advise; empty if none does."""
+    """Return the largest `` --mem SIZE`` suggested in the tasks' failure reasons, or an empty string."""
     pattern = r"(?a)may need more; try --mem (\d{1,4}(?:\.\d\d?)?[MGT])"
     sizes = [size for task in tasks for size in re.findall(pattern, task.reason)]
     return f" --mem {max(sizes, key=parse_memory_mib)}" if sizes else ""
 
 
 def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:
-    """Group tasks whose reasons are alike. The largest group comes first."""
+    """Group tasks by similar failure reasons, largest group first."""
     templates: dict[tuple[str, ...], list[str]] = {}
     members: dict[tuple[str, ...], list[Task]] = {}
     for task in tasks:
-        parts = re.split(
-            _VARIABLE_TOKEN, shorten_reason(task.reason)
-        )  # the words that may differ have odd positions
+        parts = re.split(_VARIABLE_TOKEN, shorten_reason(task.reason))  # variable tokens are at odd indexes
         key = tuple(parts[::2])
         members.setdefault(key, []).append(task)
         template = templates.setdefault(key, parts)

@@ -1,4 +1,4 @@
-"""Human-readable output about failed tasks: a list with one line each, and groups of tasks with the same reason."""
+"""Renders failed tasks, individually or grouped by reason."""
 
 from __future__ import annotations
 
@@ -13,13 +13,11 @@ from raftctl.client.placeholders import format_values
 from raftctl.views.failure_groups import FailureGroup, shorten_reason
 
 MAX_GROUPS = 10
-"""How many groups are shown at most."""
 _MAX_EXAMPLES = 3
-"""How many tasks of a group are named."""
 
 
 def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iterator[Text]:
-    """Yield the column names, and each failed task as one line of at most `width` columns: what it was, and why."""
+    """Yield a header and one row per failed task, truncated to `width` columns."""
     id_width = max(len("ID"), *(len(task.task_id) for task in tasks))
     node_width = max(len("NODE"), *(cell_len(_format_node(task)) for task in tasks))
     spare_width = width - id_width - node_width - owner_width - 4
@@ -44,7 +42,7 @@ def _format_node(task: Task) -> str:
 
 
 def truncate_title(task: Task, width: int) -> str:
-    """Return the title of a task in at most `width` columns. If it is part of an array, its value is always there."""
+    """Truncate a task title to `width` columns, preserving its array index or values."""
     title = sanitize(task.title)
     if cell_len(title) <= width:
         return title
@@ -56,7 +54,7 @@ def truncate_title(task: Task, width: int) -> str:
 
 
 def format_groups(groups: Sequence[FailureGroup]) -> list[str]:
-    """Return a line for each group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
+    """Return one line per group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
     lines = [
         f"{len(group.tasks)} x {sanitize(group.example) or 'no reason is shown'} ({_format_examples(group)})"
         for group in groups
@@ -72,7 +70,7 @@ def _format_examples(group: FailureGroup) -> str:
 
 
 def _format_label(task: Task) -> str:
-    """Return what distinguishes a task from the others of its job: its values, its index or its id."""
+    """Identify a task within its job by sweep values, array index or id."""
     if task.values:
         return sanitize(format_values(task.values))
     return task.task_id if task.array_index is None else str(task.array_index)

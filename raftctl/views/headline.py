@@ -1,4 +1,4 @@
-"""The first line of ``raftctl status``: whether all is well, in the words of the web page."""
+"""The one-line health summary at the top of ``raftctl status``, worded like the dashboard's."""
 
 from collections.abc import Sequence
 
@@ -10,17 +10,17 @@ from raftctl.views.occupancy import find_unhealthy
 
 STALE_NOTICE = "The tables are old."
 SLOW_ELECTION_MS = 8_000
-"""If an election takes longer, the voters probably cannot reach each other."""
+"""A longer election suggests that the voters cannot reach each other."""
 
 
 def join_names(names: Sequence[str], limit: int = 3) -> str:
-    """Return ``n1, n2 and n3``, or ``n1, n2 and 7 more`` if there are more than `most` names."""
+    """Format names as ``n1, n2 and n3`` or, beyond `limit`, as ``n1, n2 and 7 more``."""
     *first, last = names if len(names) <= limit else [*names[: limit - 1], f"{len(names) - limit + 1} more"]
     return f"{', '.join(first)} and {last}" if first else last
 
 
 def _describe_partitions(cuts: set[Cut], names: Sequence[str]) -> list[str]:
-    """Return clauses that say which of these nodes cannot reach which others."""
+    """Return clauses that describe the partitions between the named nodes."""
     if len(groups := connected_components(cuts, names)) > 1:
         return [f"{join_names(['+'.join(group) for group in groups], 5)} cannot reach each other"]
     blocked = {node: [peer for peer in names if (node, peer) in cuts] for node in names}
@@ -28,14 +28,14 @@ def _describe_partitions(cuts: set[Cut], names: Sequence[str]) -> list[str]:
 
 
 def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str]:
-    """Return what is wrong, and what this means for the work. A narrow terminal shortens the first part.
+    """Return the cluster's health and its impact on tasks. Narrow terminals truncate the former.
 
     Args:
-        leaderless_ms: for how long no leader has answered, if that is known.
+        leaderless_ms: the time since a leader last responded, if known.
     """
     status = view.status
     unhealthy = {name: state for name, state in find_unhealthy(view).items() if state != "stopped"}
-    if not status.leader:  # the old state can call a node lost although it answers
+    if not status.leader:  # stale state may list a reachable node as lost
         unhealthy = {name: state for name, state in unhealthy.items() if name not in view.infos}
     by_state = {
         state: [name for name in unhealthy if unhealthy[name] == state] for state in unhealthy.values()

@@ -1,4 +1,4 @@
-"""What the live screen remembers: how busy each node was, and the latest lines of *Log*. It reads no clock."""
+"""Recent node utilization and *Log* lines for ``status --watch``. Callers supply the time."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
 RETENTION_S = 120
 MAX_LINES = 200
 PIN_MS = 8_000
-"""For this long, a line of *Log* is not replaced by lines of a lower rank."""
+"""How long a *Log* line is protected from being displaced by lower-ranked lines."""
 STATUS_TTL_S = 4
-"""A status counts for this long if no other follows. After that, the lanes have a gap."""
+"""How long a status is extrapolated before the sparklines show a gap."""
 ROUTINE, FAILURE, CLUSTER, ELECTION = range(4)
 
 
 class LogLine(NamedTuple):
-    """A line of *Log*. `entry` is its log index, if it has one."""
+    """A line in the *Log* panel. `log_index` is empty if there is no corresponding Raft entry."""
 
     number: int
     at_ms: int
@@ -40,11 +40,11 @@ class LogLine(NamedTuple):
 
 @dataclass(slots=True)
 class _Bucket:
-    """One second of all lanes.
+    """One second of activity across all nodes.
 
     Attributes:
-        busy: the occupied slots of each node according to the status; None for a node in trouble.
-        ended: the seconds of work of the attempts that have ended. A status misses most short attempts.
+        busy: occupied slots per node, sampled from the status; None for unhealthy nodes.
+        slot_seconds: work done by finished attempts, per node. Sampling misses most short attempts.
     """
 
     busy: dict[str, int | None] = field(default_factory=dict)
@@ -54,12 +54,12 @@ class _Bucket:
 
 
 class History:
-    """The memory of the live screen. All times are milliseconds of one clock.
+    """State that the live screen keeps between frames. Timestamps are milliseconds on a single clock.
 
     Attributes:
-        healthy_at_ms: when each node was last seen without trouble.
-        leader_seen_ms: when a leader last answered, or else the time of the first status.
-        widths: the largest width that each column of each table has had, so that columns do not move back and forth.
+        healthy_at_ms: when each node was last seen healthy.
+        leader_seen_ms: when a leader last responded; initially the time of the first status.
+        widths: the maximum width so far per table and column, which prevents jitter.
     """
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class History:
         self._term = 0
 
     def record_view(self, view: ClusterView, now: int) -> None:
-        """Remember how busy the nodes are, and who has won an election."""
+        """Record node utilization and any newly elected leader."""
         status, unhealthy = view.status, find_unhealthy(view)
         busy = {node.name: node.slots - node.slots_free for node in status.nodes if view.problem is None}
         for second in range(now // 1000, now // 1000 + STATUS_TTL_S):
@@ -91,7 +91,7 @@ class History:
             self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} leads{votes}")
 
     def record_change(self, change: Change, now: int) -> None:
-        """Remember a change, if it concerns *Executing* or *Free Nodes*."""
+        """Record a change if it affects *Executing* or *Free Nodes*."""
         task, kind, node, index = change.task, change.change, change.node, str(change.index)
         if kind.startswith("node_"):
             text = f"{node} is {kind.removeprefix('node_')}: {change.message}".removesuffix(": ")
@@ -124,7 +124,7 @@ class History:
             self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text)
 
     def record_gap(self, now: int) -> None:
-        """Remember that changes are missing."""
+        """Record a gap in the change stream."""
         self._log(
             now, CLUSTER, "", "Gap", "yellow", "some changes are missing: the cluster no longer keeps them"
         )
@@ -134,9 +134,9 @@ class History:
         self._buckets[now // 1000].line_count += 1
 
     def select_lines(self, rows: int, now: int) -> tuple[list[LogLine], int]:
-        """Return the lines for this many rows, the latest first, and how many lines came in the last second."""
+        """Return up to `rows` lines, newest first, and the number of lines logged in the last second."""
         lines = [line for queue in self._lines.values() for line in queue]
-        # Tasks start right after others have ended, so the latest few lines would hardly ever show a Vacate.
+        # Prefer the latest Occupy and Vacate. Slots refill immediately, so recency alone would rarely show a Vacate.
         latest_pair = {
             line.label: line for line in self._lines[ROUTINE] if line.log_index and now - line.at_ms < PIN_MS
         }.values()
@@ -147,7 +147,7 @@ class History:
         return sorted(lines[:rows], reverse=True), self._buckets.get(now // 1000 - 1, _Bucket()).line_count
 
     def render_sparkline(self, name: str, slots: int, seconds: int, now: int) -> Text:
-        """Return one character for each of the last seconds. A failure is higher than any work."""
+        """Render a node's utilization, one character per second. The tallest bar is reserved for failures."""
         sparkline, empty = Text(), _Bucket()
         for second in range(now // 1000 - seconds + 1, now // 1000 + 1):
             bucket = self._buckets.get(second, empty)

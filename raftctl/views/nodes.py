@@ -1,4 +1,4 @@
-"""What ``raftctl node list`` and ``node info`` show: a row for each node, as a table or as lines."""
+"""Output for ``raftctl node list`` and ``node info``."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -13,7 +13,7 @@ from raftctl.views import data, status, style
 from raftctl.views.data import Data
 
 _INFO_KEYS = ("leader", "term", "commit_index", "last_applied", "slots_ready", "fault_injection", "version")
-"""The keys of a row whose values come from the node's own answer."""
+"""Row keys that come from the node's own `NodeInfo`."""
 
 _WIDE_COLUMNS = {
     ">TERM": "term",
@@ -22,22 +22,22 @@ _WIDE_COLUMNS = {
     "ELIGIBILITY": "eligibility",
     "STARTED": "started_at",
 }
-"""The further columns of ``-o wide``, with their keys in a row."""
+"""Additional ``-o wide`` columns, mapped to their row keys."""
 
 
 def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> dict[str, Data]:
-    """Return a row for each node by name: what the cluster knows, what the node answers, and the state of its process.
+    """Merge each node's cluster record, self-reported state and process status into a row, keyed by name.
 
     Args:
-        view: None if no node answers.
-        directory: None if the cluster is not a local one.
+        view: None if the cluster is unreachable.
+        directory: None unless the cluster is local.
     """
     rows = {} if view is None else _build_cluster_rows(view)
     if directory is not None:
         for node in directory.require().nodes:
             process = directory.status(node.name)
             row = rows.setdefault(node.name, _build_placeholder(node))
-            if process.label == "unknown":  # its host is not asked for this list
+            if process.label == "unknown":  # remote hosts are not queried here
                 row |= {"process": "running" if row["answers"] else "unknown", "started_at": None}
                 continue
             row |= {"process": process.label, "pid": process.pid, "started_at": process.started_at}
@@ -52,7 +52,7 @@ def _build_cluster_rows(view: ClusterView) -> dict[str, Data]:
         info = view.infos.get(node.name)
         row = data.dump_node(node, answers=info is not None)
         if info is None and node.health == "up":
-            row["health"] = "silent"  # the replicated state says `up` until the node's lease has expired
+            row["health"] = "silent"  # the replicated state remains `up` until the lease expires
         row |= {"stale": view.stale, "process": "unknown", "started_at": None}
         row["leads"] = node.name == view.status.leader
         rows[node.name] = row | {key: None if info is None else getattr(info, key) for key in _INFO_KEYS}
@@ -60,7 +60,7 @@ def _build_cluster_rows(view: ClusterView) -> dict[str, Data]:
 
 
 def _build_placeholder(node: NodeRecord) -> Data:
-    """Return the row of a node that the cluster does not know: it has all keys, without values."""
+    """Return a placeholder row for a node that has no cluster record."""
     return {
         "id": node.name,
         "store_id": node.store_id or None,
@@ -78,7 +78,7 @@ def _build_placeholder(node: NodeRecord) -> Data:
 
 
 def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool) -> RenderableType:
-    """Return the table of these rows, with a warning above it if they may be out of date."""
+    """Render the node table, preceded by a warning if it is stale."""
     extra = _WIDE_COLUMNS if wide else {}
     table = style.make_table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", "SLOTS", "ADDRESS", ">PID", *extra)
     for row in nodes:
@@ -95,7 +95,7 @@ def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool)
 
 
 def format_details(row: Data) -> str:
-    """Return a line for each value in the row of a node."""
+    """Format a node's row with one field per line."""
     return "\n".join(f"{key:<16} {_format_value(value)}" for key, value in row.items())
 
 

@@ -1,4 +1,4 @@
-"""Which nodes work, which are free, and which are away and why."""
+"""Classifies nodes as executing, free or away."""
 
 from raftctl.base.record import Record
 from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
@@ -8,11 +8,11 @@ DISK_FULL = "disk full"
 
 
 class AwayNode(Record):
-    """A node that is away: it is down or unreachable, or it is idle and accepts no tasks.
+    """A node that is down, unreachable, or idle and unschedulable.
 
     Attributes:
-        reasons: ``lost``, ``down``, ``cut off from the leader``, ``cordoned`` and the like.
-        task_ids: the tasks that it ran. Other nodes can run them when the lease of this node has ended.
+        reasons: such as ``lost``, ``down``, ``cut off from the leader`` or ``cordoned``.
+        task_ids: its assigned tasks, which can be rescheduled once its lease expires.
     """
 
     node: NodeRow
@@ -21,7 +21,7 @@ class AwayNode(Record):
 
 
 class Occupancy(Record):
-    """The rows of the tables *Executing* and *Free Nodes*, and the nodes that are in neither."""
+    """The *Executing* and *Free Nodes* rows, and the nodes that appear in neither table."""
 
     executing: tuple[ExecutingRow, ...]
     free: tuple[FreeNodeRow, ...]
@@ -29,7 +29,7 @@ class Occupancy(Record):
 
 
 def classify_nodes(view: ClusterView) -> Occupancy:
-    """Return the rows of the tables *Executing* and *Free Nodes*, and the nodes that are away."""
+    """Separate away nodes from the *Executing* and *Free Nodes* rows."""
     status = view.status
     busy = {row.node for row in status.executing}
     free = {row.node for row in status.free_nodes}
@@ -52,7 +52,7 @@ def classify_nodes(view: ClusterView) -> Occupancy:
 
 
 def find_unhealthy(view: ClusterView) -> dict[str, str]:
-    """Return a short word for each node that is down or unreachable, by name: ``down``, ``cut off``, ``lost``."""
+    """Map each unhealthy node's name to a short state, such as ``down``, ``cut off`` or ``lost``."""
     labels = {"cut off from the leader": "cut off", "unregistered": "starting"}
     states = {}
     for node in view.status.nodes:
@@ -63,7 +63,7 @@ def find_unhealthy(view: ClusterView) -> dict[str, str]:
 
 
 def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
-    """Return why a node counts as down or unreachable; empty if it is healthy."""
+    """Return the reasons why a node is unhealthy, if any."""
     if node.health == "stopped":
         return ("stopped",)
     reasons = [] if node.health == "up" else [node.health or "unknown"]
@@ -71,14 +71,14 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     if info is None:
         reasons.append(view.absent.get(node.name, "does not answer"))
     elif info.disk_full:
-        pass  # healthy: a node with a full disk runs tasks, although it cannot acknowledge log entries
+        pass  # still runs tasks, even though it cannot acknowledge log entries
     elif not view.stale and node.role == "voter" and not node.reachable and node.name != view.status.leader:
         reasons.append("cut off from the leader")
     return tuple(reasons)
 
 
 def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
-    """Return the warnings about a healthy node: a full disk, an old version, and so on."""
+    """Return a node's non-fatal conditions, such as a full disk or an outdated version."""
     info = view.infos.get(node.name)
     warnings = []
     if info is not None and info.disk_full:

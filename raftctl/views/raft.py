@@ -1,4 +1,4 @@
-"""The tables of ``raftctl raft status`` and ``raftctl raft members``."""
+"""Output for ``raftctl raft status``, ``members`` and ``snapshot``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WIDE_COLUMNS = (">SIZE", "VOTE", ">FSYNC", ">SLOWEST", ">QUEUE", ">LATE", ">INC
 def render_status(
     infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster: str, *, wide: bool = False
 ) -> Group:
-    """Return a table of all nodes, and a table with what the leader knows about the log of each follower."""
+    """Render each node's Raft state and the leader's replication progress."""
     leader = find_leader(infos.values())
     header = _render_header(cluster, leader.name if leader is not None else None)
     header.append("  term ", style="dim").append(str(max((info.term for info in infos.values()), default=0)))
@@ -49,7 +49,7 @@ def render_status(
 
 
 def render_members(membership: Membership, cluster: str) -> Group:
-    """Return the table of the members, and what the current change does to each of them."""
+    """Render the member table, including pending membership changes."""
     header = _render_header(cluster, membership.answered_by if membership.leads else None)
     if membership.joint:
         header.append("  a change is in progress: old and new voters must agree", style="yellow")
@@ -78,7 +78,7 @@ def render_members(membership: Membership, cluster: str) -> Group:
 
 
 def format_snapshot(snapshot: SnapshotTaken) -> str:
-    """Return a sentence about a new snapshot."""
+    """Summarize a new snapshot in one line."""
     return (
         f"{snapshot.node}: snapshot of the entries up to {snapshot.index} (term {snapshot.term}, {format_size(snapshot.size_bytes)}); "
         f"the log begins at {snapshot.first_index}"
@@ -86,10 +86,7 @@ def format_snapshot(snapshot: SnapshotTaken) -> str:
 
 
 def _explain_disk_full(infos: Mapping[str, NodeInfo], leader: NodeInfo | None) -> str:
-    """Return what the cluster can still do if disks are full.
-
-    It accepts submissions if the leader and a majority of the voters can write.
-    """
+    """Describe the impact of full disks. Submissions require that the leader and a quorum can write."""
     voters = [info for info in infos.values() if info.membership == "voter"]
     if leader is None or leader.disk_full or 2 * sum(info.disk_full for info in voters) >= len(voters) > 0:
         return "submissions are refused until there is free disk space"
@@ -128,7 +125,7 @@ def _render_node(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
 
 
 def _render_role(info: NodeInfo) -> Text:
-    """Return the node's Raft role. For followers that are not voters, return for example ``learner`` instead."""
+    """Render a voter's Raft role, or another node's membership status, such as ``learner``."""
     if info.membership in ("voter", "unknown"):
         return style.colorize(info.role)
     if info.role == "leader":

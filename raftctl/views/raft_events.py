@@ -1,4 +1,4 @@
-"""Raft events as text: one line for each, and notes about what is missing."""
+"""Text output for Raft events."""
 
 from __future__ import annotations
 
@@ -18,22 +18,18 @@ _STYLES = {
 
 
 def render_event(event: RaftEvent) -> Text:
-    """Return a line like ``12:00:00.123  n1 votes for n3 in term 5``."""
+    """Render an event as ``12:00:00.123  n1 votes for n3 in term 5``."""
     line = Text(f"{format_time(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
     return line.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
 
 
 def render_events(events: Sequence[RaftEvent]) -> Group | str:
-    """Return a line for each event."""
+    """Render one line per event."""
     return Group(*map(render_event, events)) if events else "the nodes know of no events"
 
 
 def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[str]:
-    """Yield what is missing: the nodes that do not answer, and those whose earlier events are not known.
-
-    Args:
-        shown: the events that are printed. It does not matter what a node has lost before the first of them.
-    """
+    """Yield notices about unreachable nodes, and about histories that start later than the displayed `events`."""
     for reason in update.silent.values():
         yield f"note: {reason}"
     for node, since_ms in sorted(update.known_since_ms.items()):

@@ -1,4 +1,4 @@
-"""The last entries of the Raft logs of all nodes, side by side."""
+"""A side-by-side comparison of the nodes' Raft log tails."""
 
 from __future__ import annotations
 
@@ -14,13 +14,7 @@ LEGEND = "Numbers are terms; a ? marks an entry that is not committed, as far as
 
 
 def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int) -> RenderableType:
-    """Return a table with a row for each index and a column for each node.
-
-    Args:
-        logs: the last entries of each node.
-        silent: the nodes that did not answer.
-        count: how many rows to show.
-    """
+    """Render the last `count` log indexes as rows, with one column per node."""
     rows = {log.node: {entry.index: entry for entry in log.entries} for log in logs}
     last_index = max((log.last_index for log in logs), default=0)
     table = style.make_table("Log", ">INDEX", *(f">{log.node}" for log in logs), "CONTENT")
@@ -40,7 +34,7 @@ def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int)
 
 
 def _render_term(entry: LogRow | None, log: NodeLog, index: int, *, conflict: bool) -> Text:
-    """Return the term of an entry. A dash means that the log ends before it, and ``...`` that it is not shown."""
+    """Render an entry's term, ``-`` past the end of the log, or ``...`` before the fetched range."""
     if entry is None:
         return Text("-" if index > log.last_index else "...", style="dim")
     committed = index <= log.commit_index
@@ -49,7 +43,7 @@ def _render_term(entry: LogRow | None, log: NodeLog, index: int, *, conflict: bo
 
 
 def _format_content(entries: dict[str, LogRow | None], *, conflict: bool) -> str:
-    """Return what an index contains. If the nodes have different entries there, name the nodes of each."""
+    """Describe the entry at one index. On a conflict, list each version with the nodes that store it."""
     nodes: dict[tuple[int, str], list[str]] = {}
     for node, entry in entries.items():
         if entry is not None:

@@ -1,4 +1,4 @@
-"""Memory, GPUs and limits in words: what tasks need, and what nodes have."""
+"""Formats resource requests and node capacity."""
 
 from collections.abc import Sequence
 
@@ -9,21 +9,21 @@ from raftd.scheduler.state.resources import format_gpus, format_memory
 
 
 def format_requests(needs: Needs) -> str:
-    """Return the needs of a task as its options: ``--mem 8G --gpus 1 --limit db=2``."""
+    """Format resource requests as CLI flags: ``--mem 8G --gpus 1 --limit db=2``."""
     flags = [f"--mem {format_memory(needs.memory_mib)}"] if needs.memory_mib else []
     flags += [f"--gpus {format_gpus(needs.milli_gpus)}"] if needs.milli_gpus else []
     return " ".join([*flags, *(f"--limit {name}={limit}" for name, limit in sorted(needs.limits.items()))])
 
 
 def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:
-    """Return the memory and the GPUs of these nodes together, each as free/total: ``2G/8G``, ``0.5/2``."""
+    """Format the nodes' combined memory and GPUs as free/total: ``2G/8G``, ``0.5/2``."""
     memory = sum(node.memory_free_mib for node in nodes), sum(node.memory_mib for node in nodes)
     gpus = sum(node.gpus_free for node in nodes), sum(node.gpus for node in nodes)
     return "/".join(map(format_memory, memory)), f"{gpus[0]:g}/{gpus[1]}"
 
 
 def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
-    """Return what a task needs and what the largest of these nodes has; empty if one of them is large enough."""
+    """Compare an oversized task's requests with the largest node. Returns an empty string if any node fits."""
     needs = task.needs or Needs()
     request = (task.slots, needs.memory_mib, needs.milli_gpus / WHOLE_GPU)
 
@@ -31,7 +31,7 @@ def explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
         return node.slots, node.memory_mib, node.gpus
 
     def get_coverage(node: NodeRow) -> list[float]:
-        """Return which part of each need the node has, the smallest first."""
+        """Return the capacity-to-request ratio for each requested resource, smallest first."""
         return sorted(size / need for size, need in zip(get_capacity(node), request, strict=True) if need)
 
     def describe(slots: float, memory_mib: float, gpus: float) -> str:

@@ -1,4 +1,4 @@
-"""The live screen of ``raftctl status --watch``: the tables of `status` in frames that have fixed places."""
+"""The full-screen layout of ``raftctl status --watch``: the `status` tables in fixed panels."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftctl.views.tasks import format_next_run
 
 MIN_COLUMNS, MIN_LINES = 50, 8
 WIDE_COLUMNS = 110
-"""From this many columns on, the tables have room for more details."""
+"""The terminal width at which tables show extra detail."""
 _BORDER_LINES = {"Nodes": 2, "Executing": 3, "Jobs": 2, "Log": 2}
 _BORDER_COLUMNS = 4
 _MIN_WIDTHS = {"STATE": len("cut off 1m00s"), ">TIME": len("1m00s")}
@@ -35,13 +35,13 @@ _SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER")
 def allocate_rows(
     lines: int, *, members: int, nodes: int, slots: int, jobs: int, extra: int = 0
 ) -> dict[str, int]:
-    """Return the number of rows of each part, so that they fill the terminal; 0 if there is no room for a part.
+    """Distribute the terminal's lines among the panels. A panel that does not fit has 0 rows.
 
     Args:
-        others: the further rows of *Jobs*, such as the latest failure. They come and go, so they move only *Log*.
+        extra: transient *Jobs* rows, such as the latest failure. They only shrink *Log*, to keep the layout stable.
     """
     job_rows = max(jobs, 1) + (1 if lines < 32 else 3)
-    targets = (  # the most important first
+    targets = (  # in priority order
         *(("Nodes", 1), ("Executing", 1), ("Nodes", min(nodes, members + 1)), ("Jobs", 1), ("Executing", 3)),
         *(("Nodes", min(nodes, lines // 3)), ("Executing", 5), ("Jobs", job_rows), ("Log", lines // 8)),
         *(("Executing", min(slots, lines // 4)), ("Nodes", nodes), ("Executing", slots)),
@@ -70,13 +70,13 @@ def render_screen(
     age_ms: int = 0,
     problem: str | None = None,
 ) -> list[Text]:
-    """Return the lines of the screen.
+    """Render one frame as a list of lines.
 
     Args:
-        size: the columns and lines of the terminal.
-        now: the time on the clock of `history`.
-        since_ms: the age of the view.
-        problem: why there is no newer view, if no node answers.
+        size: the terminal's columns and lines.
+        now: the current time on `history`'s clock.
+        age_ms: the time since `view` was fetched.
+        problem: the error message if the last refresh failed.
     """
     (columns, lines), state = size, view.status
     headline = build_headline(view, now - history.leader_seen_ms)
@@ -139,7 +139,7 @@ def render_screen(
 
 
 def _render_headline(health: Text, impact: str, summary: str, width: int) -> Text:
-    """Return the sentence, and the facts at its right if they fit."""
+    """Render the headline, with a right-aligned summary if it fits."""
     health = _fit(health, min(_fit(health).cell_len, max(width - len(impact) - 1, width // 2)))
     line = _fit(Text.assemble(health, " " * bool(health), (impact, "bold")))
     if (space := width - line.cell_len) >= _fit(summary).cell_len + 2:
@@ -150,7 +150,7 @@ def _render_headline(health: Text, impact: str, summary: str, width: int) -> Tex
 def _render_nodes(
     view: ClusterView, history: History, rows: int, width: int, seconds: int, now: int, age_ms: int
 ) -> list[Text]:
-    """Return the rows of *Nodes*. If there are too many nodes, the last row counts the least important ones."""
+    """Render the *Nodes* rows. On overflow, the least important nodes are summarized in the last row."""
     nodes, unhealthy = status.list_nodes(view), find_unhealthy(view)
     fits_members = sum(node.is_member for node in nodes) < rows
 
@@ -191,7 +191,7 @@ def _render_nodes(
 
 
 def _render_jobs(view: ClusterView, details: Details, history: History, width: int, now: int) -> list[Text]:
-    """Return the rows of *Jobs*: the jobs, the single tasks that wait, the next schedule and the latest failure."""
+    """Render the *Jobs* rows: jobs, pending standalone tasks, the next schedule and the latest failure."""
     state = view.status
     if not state.jobs:
         history.widths["Jobs"].clear()
@@ -225,7 +225,7 @@ def _render_log(history: History, rows: int, width: int, now: int) -> list[Text]
 
 
 def _fit(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:
-    """Return a text without control characters, and shorten or pad it to this many columns."""
+    """Escape control characters, and truncate or pad to `width` columns."""
     cell = Text.assemble(sanitize(text) if isinstance(text, str) else text)
     cell.plain = sanitize(cell.plain)
     if width is not None:
@@ -235,10 +235,10 @@ def _fit(text: str | Text, width: int | None = None, *, right: bool = False) -> 
 
 
 def _tabulate(section: Section, count: int, width: int, history: History) -> list[Text]:
-    """Return the names of the columns and the first rows, for a frame of this width. A column that was needed stays."""
+    """Lay out the header and first `count` rows for a panel of this width. Once shown, a column stays visible."""
     rows = [dict(zip(section.columns, map(_fit, row), strict=True)) for row in section.rows[:count]]
     max_widths, visible = history.widths[section.title], section.select_columns()
-    max_widths.pop("LANE", 0)  # the widths of lanes and bars depend on the terminal
+    max_widths.pop("LANE", 0)  # sparklines and progress bars scale with the terminal
     max_widths.pop("DONE", 0)
     header = {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
     for name in visible:
@@ -260,7 +260,7 @@ def _tabulate(section: Section, count: int, width: int, history: History) -> lis
 def _draw_panel(
     title: str, note: str, body: Sequence[Text], width: int, rows: int, total: int = 0, hint: str = ""
 ) -> list[Text]:
-    """Return a frame with this many rows. Its lower border says how many of `total` rows it does not show."""
+    """Draw a fixed-height panel. The bottom border shows how many of `total` rows are hidden."""
     hidden_count = total - len(body[:rows])
     content = [_fit(line, width - _BORDER_COLUMNS) for line in [*body, *[Text()] * rows][:rows]]
     return [

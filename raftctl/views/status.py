@@ -1,13 +1,10 @@
-"""The tables of ``raftctl status``: *Nodes*, *Executing*, *Free Nodes*, *Jobs*, *Failed*, *Pending* and others.
+"""The ``raftctl status`` tables, and the change lines of ``raftctl events`` and ``--watch``.
 
-*Jobs* has a bar for each job that has not ended. Its tasks are not in *Pending* and *Recent*, where they would replace
-all others.
+*Jobs* shows a progress bar per unfinished job. Its tasks are omitted from *Pending* and *Recent*, which they would
+otherwise flood. An unhealthy node appears only in *Nodes*, with its tasks. A healthy, schedulable node also appears in
+*Executing*, *Free Nodes* or, if partly occupied, both.
 
-A node that is down or unreachable is only in *Nodes*, with the tasks that it ran. A healthy node that accepts tasks is
-also in *Executing* or in *Free Nodes*, or in both if only some of its slots are occupied.
-
-All functions depend only on a `ClusterView` and the time, so that ``--watch`` draws the same tables. Changes of the
-cluster are lines of text, for ``raftctl events`` and ``--watch``.
+Rendering depends only on a `ClusterView` and the time, so ``--watch`` can reuse the same tables.
 """
 
 from __future__ import annotations
@@ -39,21 +36,21 @@ from raftd.scheduler.state.resources import format_gpus, format_memory
 
 MAX_FAILURES = 5
 FAILURE_WINDOW_MS = 3_600_000
-"""Tasks that failed longer ago are not shown any more."""
+"""Older failures are hidden."""
 TITLE_WIDTH = 24
-"""How much of a task's title is shown beside the reason why it failed, in columns."""
+"""The maximum title width in the *Failed* table, in columns."""
 ALL_CORDONED = "all nodes are cordoned, so no task starts; to start the work: raftctl node uncordon --all"
 LAST_SEEN_WARNING_MS = 2_000
-"""The leader hears more often from a healthy node."""
+"""Healthy nodes contact the leader more often than this."""
 
 
 class Details(Record):
-    """What the tables show besides the status.
+    """Supplementary data for the status tables.
 
     Attributes:
-        me: the owner of the tasks that the user submits.
-        waiting: why tasks wait, for each job that runs none; the key of the tasks without a job is empty.
-        needs: the memory and GPUs of the running tasks, by id.
+        user: the current user's owner name.
+        waiting: explanations for jobs with no running tasks, by job id. Standalone tasks use the empty key.
+        needs: the running tasks' resource requests, by task id.
     """
 
     user: str = ""
@@ -61,18 +58,18 @@ class Details(Record):
     needs: Mapping[str, Needs] = field(default_factory=dict)
 
     def is_foreign(self, work: Task | JobRow | ExecutingRow) -> bool:
-        """Return whether a task or job belongs to another owner than the user."""
+        """Return whether a task or job belongs to another user."""
         return work.owner not in (self.user or current_user(), "")
 
 
 class Section(Record):
-    """A table, such as *Pending*.
+    """A status table, such as *Pending*.
 
     Attributes:
-        columns: their names, as for `style.table`, and whether each is needed. A text means that the column is needed
-            if it has any other value.
-        note: what stands beside the title.
-        placeholder: what stands there if there are no rows. Without this text, an empty table is left out.
+        columns: maps each name (see `style.make_table`) to its visibility: a bool, or a default value that hides the
+            column if all cells equal it.
+        note: displayed next to the title.
+        placeholder: displayed if there are no rows. Without it, an empty table is omitted.
     """
 
     title: str
@@ -82,7 +79,7 @@ class Section(Record):
     placeholder: str = ""
 
     def select_columns(self) -> dict[str, int]:
-        """Return the columns that are needed, with their positions."""
+        """Return the visible columns and their indexes."""
         return {
             name: index
             for index, (name, default) in enumerate(self.columns.items())
@@ -102,11 +99,7 @@ class Section(Record):
 
 
 def render_summary(view: ClusterView, cluster: str, columns: int | None = None) -> Text:
-    """Return one line: cluster, leader, term, quorum, commit index, queue.
-
-    Args:
-        columns: the width of the terminal; if the line is longer, the commit index is left out first.
-    """
+    """Render the cluster name, leader, term, quorum, queue and, if it fits within `columns`, the commit index."""
     status = view.status
     line = Text(cluster or status.cluster_id, style="bold")
     gap = ("  ", "dim")
@@ -135,13 +128,13 @@ def render_staleness(view: ClusterView) -> Text | None:
 
 
 def all_cordoned(nodes: Sequence[NodeRow]) -> bool:
-    """Return whether an operator has cordoned all nodes. A cluster that was made from a backup begins so."""
+    """Return whether every node is cordoned, as is the case after restoring a backup."""
     cordoned = [node.eligibility == "cordoned" for node in nodes if node.eligibility and not node.is_removed]
     return bool(cordoned) and all(cordoned)
 
 
 def format_partition(view: ClusterView) -> str:
-    """Return which nodes cannot reach each other because of fault injection: ``cut: n1 n2 | n3 n4 n5``; or nothing."""
+    """Format injected partitions as ``cut: n1 n2 | n3 n4 n5``; empty if there are none."""
     names = [node.name for node in view.status.nodes if not node.is_removed]
     names += sorted({name for cut in view.cuts for name in cut} - set(names))
     groups = format_cuts(view.cuts, names)
@@ -149,7 +142,7 @@ def format_partition(view: ClusterView) -> str:
 
 
 def list_nodes(view: ClusterView) -> list[NodeRow]:
-    """Return the nodes in the order of *Nodes*: the members, then the workers."""
+    """Return the nodes in display order: members, then workers."""
     return sorted(
         (node for node in view.status.nodes if not node.is_removed), key=lambda node: not node.is_member
     )
@@ -158,11 +151,11 @@ def list_nodes(view: ClusterView) -> list[NodeRow]:
 def render_nodes(
     view: ClusterView, nodes: Sequence[NodeRow], age_ms: int = 0, downtime_ms: Mapping[str, int] | None = None
 ) -> Section:
-    """Return the *Nodes* table: the role or the trouble of each node.
+    """Render the *Nodes* table with each node's role or fault.
 
     Args:
-        since_ms: the age of the view.
-        gone_ms: for how long nodes have been in trouble, as far as that is known.
+        age_ms: the time since `view` was fetched.
+        downtime_ms: how long each node has been unhealthy, where known.
     """
     unhealthy, task_ids = (
         find_unhealthy(view),
@@ -177,7 +170,7 @@ def render_nodes(
                 if downtime_ms and node.name in downtime_ms
                 else ""
             )
-            left_ms = None if view.problem else node.lease_left_ms  # only a leader starts tasks
+            left_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
             notes = (
                 [_format_requeue(left_ms, task_ids[node.name], age_ms), *notes]
                 if task_ids[node.name]
@@ -204,7 +197,7 @@ def render_nodes(
 
 
 def _format_requeue(lease_left_ms: int | None, task_ids: Sequence[str], age_ms: int) -> str:
-    """Return when the tasks of a lost node start again. They may still run there until its lease has ended."""
+    """Describe when a lost node's tasks will be requeued. They may keep running until its lease expires."""
     tasks = f"{len(task_ids)} tasks start" if task_ids[1:] else f"{task_ids[0]} starts"
     if lease_left_ms is None:
         return f"{tasks} again later"
@@ -214,7 +207,7 @@ def _format_requeue(lease_left_ms: int | None, task_ids: Sequence[str], age_ms: 
 def render_jobs(
     view: ClusterView, details: Details, now: int, *, bar_width: int, title_width: int = 0
 ) -> Section:
-    """Return the *Jobs* table: how much of each unfinished job is done, and its time left or why it does not move."""
+    """Render the *Jobs* table: each unfinished job's progress, and its ETA or why it is blocked."""
 
     def render_row(row: JobRow) -> tuple[str | Text, ...]:
         finished = row.total - row.pending - row.running
@@ -251,7 +244,7 @@ def render_jobs(
 
 
 def count_standalone(status: Status) -> int | None:
-    """Return how many waiting tasks belong to no job; None if that is unknown, because there are too many jobs."""
+    """Count the pending tasks outside any job. Returns None if the job list is truncated."""
     return (
         None
         if status.job_count > len(status.jobs)
@@ -260,7 +253,7 @@ def count_standalone(status: Status) -> int | None:
 
 
 def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
-    """Return a line about the waiting tasks that belong to no job; empty if there are none."""
+    """Summarize the pending tasks outside any job; empty if there are none."""
     count, reason = count_standalone(view.status), _explain_wait(view, details, "", now)
     if count == 0 or not (count or reason):
         return Text()
@@ -269,7 +262,7 @@ def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
 
 
 def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) -> str:
-    """Return why the tasks of a job wait, in a few words; empty if that is unknown."""
+    """Summarize why a job's tasks are pending; empty if unknown."""
     ineligible = {node.name: node.eligibility for node in view.status.nodes if node.eligibility != "ready"}
 
     def summarize(explanation: Explanation) -> str:
@@ -298,18 +291,18 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
 
 
 def _is_shared(status: Status, details: Details) -> bool:
-    """Return whether another owner than the user has work."""
+    """Return whether other users have active work."""
     work: list[Task | JobRow | ExecutingRow] = [*status.executing, *status.jobs, *status.next_pending]
     return any(map(details.is_foreign, work))
 
 
 def _get_columns(tasks: Sequence[Task], details: Details) -> dict[str, str | bool]:
-    """Return the last two columns of a table of tasks. That of the owners is left out if all are the user's."""
+    """Return the trailing columns of a task table. OWNER is hidden if the user owns all the tasks."""
     return {"OWNER": any(map(details.is_foreign, tasks)), "TASK": ""}
 
 
 def format_eta(left_ms: int) -> str:
-    """Return an estimated time, such as ``about 4 min``. It is so rough that it rarely changes."""
+    """Format an estimate such as ``about 4 min``, coarsely enough that it rarely changes."""
     seconds = left_ms / 1000
     if seconds < 10:
         return "a few seconds"
@@ -317,11 +310,11 @@ def format_eta(left_ms: int) -> str:
 
 
 def render_executing(view: ClusterView, details: Details, age_ms: int = 0, *, wide: bool = True) -> Section:
-    """Return the *Executing* table, with one row for each task.
+    """Render the *Executing* table, one row per task.
 
     Args:
-        since_ms: the age of the view, which is added to the run times of the tasks.
-        wide: whether there is room for progress bars. Otherwise the percentage stands after the title.
+        age_ms: the time since `view` was fetched, added to run times.
+        wide: show progress bars instead of a percentage after the title.
     """
     status, running = view.status, classify_nodes(view).executing
     slots = Counter(row.task_id for row in running)
@@ -353,7 +346,7 @@ def render_executing(view: ClusterView, details: Details, age_ms: int = 0, *, wi
 
 
 def render_free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
-    """Return the *Free Nodes* table. It has memory and GPUs only if tasks ask for them, and their totals if `wide`."""
+    """Render the *Free Nodes* table. Memory and GPUs appear only if requested, with totals if `wide`."""
     status = view.status
     free = {node.name: resources.format_free([node]) for node in status.nodes}
     rows: list[Sequence[str | Text]] = [
@@ -369,7 +362,7 @@ def render_free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
 
 
 def render_failed(view: ClusterView, now: int) -> Section:
-    """Return the table of the tasks that failed last, with their reasons."""
+    """Render recent failures and their reasons."""
     rows = [
         (
             task.task_id,
@@ -385,7 +378,7 @@ def render_failed(view: ClusterView, now: int) -> Section:
 
 
 def list_recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
-    """Return the latest tasks that failed within the last hour, the latest first."""
+    """Return the latest failures within the last hour, newest first."""
     cutoff_ms = now - FAILURE_WINDOW_MS
     return tuple(
         task for task in view.status.failures[:MAX_FAILURES] if (task.finished_at_ms or 0) > cutoff_ms
@@ -393,13 +386,13 @@ def list_recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
 
 
 def exclude_job_tasks(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
-    """Return the tasks that do not belong to a job in the table *Jobs*."""
+    """Filter out tasks whose job appears in the *Jobs* table."""
     job_ids = {row.job_id for row in view.status.jobs}
     return tuple(task for task in tasks if task.job_id not in job_ids)
 
 
 def render_pending(view: ClusterView, details: Details, now: int) -> Section:
-    """Return the table of the tasks that are next in the queue."""
+    """Render the head of the queue."""
     tasks = exclude_job_tasks(view, view.status.next_pending)
     rows = [
         (task.task_id, _format_wait(task, now), str(task.priority), task.owner or "-", task.title)
@@ -419,7 +412,7 @@ def _format_wait(task: Task, now: int) -> str:
 
 
 def render_schedules(view: ClusterView, details: Details) -> Section:
-    """Return the table of the schedules that are due next."""
+    """Render the schedules that are due next."""
     tasks = view.status.schedules
     rows = [
         (
@@ -436,7 +429,7 @@ def render_schedules(view: ClusterView, details: Details) -> Section:
 
 
 def render_recent(view: ClusterView, details: Details, now: int) -> Section:
-    """Return the table of the tasks that ended last, without those in *Jobs* and *Failed*."""
+    """Render recently finished tasks, except those covered by *Jobs* and *Failed*."""
     status = view.status
     failed_ids = {task.task_id for task in list_recent_failures(view, now)}
     tasks = [task for task in exclude_job_tasks(view, status.recent) if task.task_id not in failed_ids]
@@ -464,7 +457,7 @@ def _format_overflow(count: int) -> str:
 
 
 def render_warnings(view: ClusterView) -> list[Text]:
-    """Return a line for each problem of the whole cluster, the worst first."""
+    """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.try_}" for error in view.different_states.values()]
     errors += [f"{view.lacking_blobs}; try: raftctl doctor"] * bool(view.lacking_blobs)
     warnings = [format_partition(view), ALL_CORDONED * all_cordoned(view.status.nodes)]
@@ -478,13 +471,7 @@ def render_warnings(view: ClusterView) -> list[Text]:
 def render_status(
     view: ClusterView, cluster: str, now: int, details: Details | None = None, *, columns: int | None = None
 ) -> Group:
-    """Return the whole status.
-
-    Args:
-        cluster: the name of the cluster.
-        now: Unix milliseconds.
-        columns: the width of the terminal; None means no limit.
-    """
+    """Render the full status at `now` (Unix milliseconds). `columns` is the terminal width, or None for unlimited."""
     details, (health, impact) = details or Details(), build_headline(view)
     headline = Text.assemble(health, " " * bool(health), (impact, "bold"))
     parts: list[RenderableType] = [headline, render_summary(view, cluster, columns)]
@@ -518,12 +505,12 @@ _STYLES = {
 
 
 def render_change(change: Change) -> Text:
-    """Return a line like ``12:00:00  t17  running    on n3  render-tile 42, attempt 1, token 1.57``."""
+    """Render a change as one line: time, subject, change type and details."""
     line = Text(format_time(change.time_ms), style="dim")
     subject = change.task.task_id if change.task is not None else change.node or "-"
     message = change.message
     if change.change.startswith("job_"):
-        subject, message = message, ""  # the message is the id of the job
+        subject, message = message, ""  # job changes carry the job id as their message
     line.append(f"  {subject:<6} ", style="bold")
     label = change.change.removeprefix("job_").replace("_", " ")
     line.append(f"{label:<10}", style=_STYLES.get(change.change, ""))
@@ -535,12 +522,12 @@ def render_change(change: Change) -> Text:
             details.append(f"on {attempt.node}, attempt {attempt.number}, token {attempt.fencing_token}")
     if message:
         details.append(message)
-    if change.by and change.by not in message:  # the reason of a cancelled task contains the name
+    if change.by and change.by not in message:  # a cancellation reason already names the user
         details.append(f"by {change.by}")
     return line.append("  " + sanitize("; ".join(details)) if details else "")
 
 
 def render_notice(text: str, now: int) -> Text:
-    """Return a line about ``--watch`` itself, for example that its connection to a node was lost."""
+    """Render a notice from ``--watch`` itself, such as a lost connection."""
     line = Text(format_time(now), style="dim").append(f"  -      {'watch':<10}", style="yellow")
     return line.append(f"  {sanitize(text)}")

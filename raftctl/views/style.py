@@ -1,4 +1,4 @@
-"""The style of all tables, and the console that shows them. Text in them cannot control the terminal."""
+"""Shared table styles, and a console that prevents terminal escape injection."""
 
 from __future__ import annotations
 
@@ -50,24 +50,24 @@ STATE_STYLES = {
 }
 
 BUSY_COLOUR = "#4c8ed9"
-"""The colour of work. It is readable on dark and light backgrounds, which the blue of many terminals is not."""
+"""Readable on both dark and light backgrounds, unlike many terminals' default blue."""
 
 _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++++|-#-~x_.:-=#!")
 _BAR_WIDTH = 8
 _UNLIMITED = 1_000_000  # columns
-_GAP = 2  # the blanks between two columns of a table
+_GAP = 2  # spaces between columns
 _SHRINKABLE = ("TASK", "REASON", "DESCRIPTION")
-"""Columns that are shortened if a table does not fit."""
+"""Columns to truncate when a table is too wide."""
 _MIN_WIDTHS = {
     **dict.fromkeys(_SHRINKABLE, 8),
     "ID": len("t12345"),
     "PROGRESS": _BAR_WIDTH + len(" 100%"),
 }
-"""The minimum widths of some columns. Every other column is at least as wide as its name."""
+"""Other columns default to their header's width."""
 
 
 def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
-    """Return a warning for a stale answer, with the reason if it is known; None for a fresh one."""
+    """Render a warning for a stale read, or return None for a linearizable one."""
     if read is None or not read.stale:
         return None
     source = f"according to {read.answered_by or 'a node'}, index {read.applied_index}"
@@ -75,7 +75,7 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
 
 
 def render_log_loss(names: Iterable[str]) -> list[Text]:
-    """Return a line for each node whose log has lost entries, with the command that replaces the node."""
+    """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
     return [
         Text(
             qualify(
@@ -88,32 +88,32 @@ def render_log_loss(names: Iterable[str]) -> list[Text]:
 
 
 def colorize(state: str) -> Text:
-    """Return a state in its colour."""
+    """Render a state name in its colour."""
     return Text(state, style=STATE_STYLES.get(state, ""))
 
 
 def render_heading(title: str, note: str = "") -> Text:
-    """Return the heading of a table; an empty table is shown as its heading only."""
+    """Render a table heading, which also stands in for an empty table."""
     heading = Text(title, style="bold")
     return heading.append(f"  {note}", style="not bold dim") if note else heading
 
 
 class _FittingTable(Table):
-    """A table that is as wide as its contents. If they do not fit, the long columns are shortened."""
+    """A table that sizes to its contents, truncating shrinkable columns on overflow."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         self.expand = False
-        # Measure only a table that may be too wide, because this takes much longer than `_estimate_width`.
+        # Exact measurement is slow, so skip it if the upper bound fits.
         if self._estimate_width() > options.max_width:
             natural_width = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
             self.expand = natural_width > options.max_width
         title, self.title = self.title, None
-        yield title or ""  # not by the base class: it would break a heading that is wider than the columns
+        yield title or ""  # the base class would wrap a heading that is wider than the table
         yield from super().__rich_console__(console, options)
         self.title = title
 
     def _estimate_width(self) -> int:
-        """Return an upper bound for the width of the table, in characters."""
+        """Return an upper bound on the table width, in columns."""
 
         def measure(cell: RenderableType) -> int:
             return cell_len(sanitize(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
@@ -125,7 +125,7 @@ class _FittingTable(Table):
 
 
 def make_table(title: str, *columns: str, note: str = "") -> Table:
-    """Return an empty table. Columns whose names begin with ``>`` are numbers and are aligned to the right."""
+    """Create an empty table. A ``>`` prefix marks a numeric, right-aligned column."""
     table = _FittingTable(
         title=render_heading(title, note),
         title_justify="left",
@@ -150,12 +150,12 @@ def make_table(title: str, *columns: str, note: str = "") -> Table:
 
 
 def to_ascii(text: str) -> str:
-    """Return a text of the same width that has only ASCII characters."""
+    """Replace non-ASCII characters, preserving the display width."""
     return "".join(char if char.isascii() else "?" * cell_len(char) for char in text.translate(_ASCII))
 
 
 def render_progress(fraction: float | None, message: str = "") -> Text:
-    """Return a progress bar; if the progress is not known, the task's message or a dash."""
+    """Render a progress bar or, if progress is unknown, the task's message or a dash."""
     if fraction is None:
         return Text(message or "-", style="" if message else "dim")
     fraction = min(max(fraction, 0.0), 1.0)
@@ -163,21 +163,21 @@ def render_progress(fraction: float | None, message: str = "") -> Text:
 
 
 class SafeConsole(Console):
-    """A console that escapes control characters in every text, and does not interpret markup such as ``[red]``.
+    """A console that escapes control characters and ignores markup such as ``[red]``.
 
-    Line breaks are escaped, too. Otherwise the name of a task could add a forged line to the output. To print several
-    lines, use a ``Group`` with one `Text` for each line.
+    Newlines are escaped too, so that a task name cannot forge an output line. For multi-line output, use a ``Group``
+    with one `Text` per line.
     """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(markup=False, emoji=False, highlight=False, soft_wrap=False, **options)
 
     def render_str(self, text: str, **options: Any) -> Text:
-        """Convert a string, such as a cell of a table, to a `Text` without control characters."""
+        """Convert a string, such as a table cell, to escaped `Text`."""
         return super().render_str(sanitize(text), **options)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        """Render an object; rich calls this also for what is inside tables and groups."""
+        """Render with escaping. Rich also calls this for the contents of tables and groups."""
         if isinstance(renderable, Text) and (escaped := sanitize(renderable.plain)) != renderable.plain:
             renderable = renderable.copy()
             renderable.plain = escaped
@@ -187,5 +187,5 @@ class SafeConsole(Console):
         return (segment._replace(text=segment.text.translate(_ASCII)) for segment in segments)
 
     def on_broken_pipe(self) -> None:
-        """Raise an ordinary exception. Rich would raise SystemExit, which asyncio reports if it happens in a task."""
+        """Raise BrokenPipeError instead of rich's SystemExit, which asyncio would log if raised inside a task."""
         raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))

@@ -1,4 +1,4 @@
-"""Human-readable output about tasks, jobs and blobs: lists with one line each, and all details of one task or job."""
+"""List and detail views for tasks, jobs and blobs."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), 
 
 
 def measure_owners(items: Sequence[Task | Job]) -> int:
-    """Return the width of the column for the owners in a list; 0 if there is only one owner."""
+    """Return the OWNER column's width, or 0 if there is only one owner."""
     owners = {item.owner for item in items}
     return 2 + max(map(len, ("OWNER", *owners))) if len(owners) > 1 else 0
 
 
 def render_header(read: ReadInfo | None, owner_width: int = 0) -> Group:
-    """Return the column names of the list of tasks. If the list is stale, a warning is above them."""
+    """Render the task list header, preceded by a warning if the read is stale."""
     columns = (*_COLUMNS, ("OWNER", owner_width))
     names = Text("".join(f"{name:<{width}}" for name, width in columns if width) + "TASK", style="dim")
     warning = style.render_staleness(read)
@@ -55,10 +55,7 @@ def render_header(read: ReadInfo | None, owner_width: int = 0) -> Group:
 
 
 def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
-    """Return a task as one line of at most `width` columns.
-
-    The cells have fixed widths. So the first tasks can be printed before the others have been fetched.
-    """
+    """Render a task list row of at most `width` columns. Fixed cell widths allow rows to be streamed."""
     attempt = task.last_attempt
     cells = (
         task.task_id,
@@ -69,7 +66,7 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         format_age(task.submitted_at_ms, now),
     )
     columns = list(zip(_COLUMNS, cells, strict=True))
-    if task.schedule is not None and not task.state.terminal:  # its dates take the place of the attempt
+    if task.schedule is not None and not task.state.terminal:  # show runs instead of attempt columns
         run = f", last {_format_run(task.schedule)}" if task.schedule.last_run else ""
         span = sum(column for _, column in _COLUMNS[2:])
         columns[2:] = [(("", span), f"next {format_next_run(task)}{run}")]
@@ -86,7 +83,7 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
 
 
 def format_next_run(task: Task) -> str:
-    """Return the next date of a schedule in its zone; empty for other tasks, and if it has ended."""
+    """Format an active schedule's next run in its time zone; empty for any other task."""
     return (
         ""
         if task.schedule is None or task.state.terminal
@@ -95,7 +92,7 @@ def format_next_run(task: Task) -> str:
 
 
 def _format_submitter(task: Task) -> str:
-    """Return who has submitted a schedule, if that was a task; empty otherwise."""
+    """Name the task that submitted a schedule, if any."""
     schedule = task.schedule
     return (
         f"{schedule.submitted_by} on {schedule.submitted_on}"
@@ -105,7 +102,7 @@ def _format_submitter(task: Task) -> str:
 
 
 def format_last_run(task: Task) -> str:
-    """Return the last run of a schedule, how it has ended, and its date; empty if there is none."""
+    """Format a schedule's last run with its outcome and time; empty if there is none."""
     schedule = task.schedule
     if schedule is None or schedule.last_run is None:
         return ""
@@ -120,13 +117,13 @@ def _format_run(schedule: Schedule) -> str:
 
 
 def summarize_files(tasks: Sequence[Task], count: int = 0) -> str:
-    """Return the number and the size of the files that tasks have returned: ``3 files (1.2 MiB)``."""
+    """Summarize the tasks' output files: ``3 files (1.2 MiB)``."""
     sizes = [ref.size_bytes for task in tasks for ref in task.output_files.values()]
     return f"{pluralize(count or len(sizes), 'file')} ({format_size(sum(sizes))})"
 
 
 def format_outcome(task: Task) -> str:
-    """Return how a task ended: ``t17 succeeded on n3 in 1.2s``."""
+    """Format a task's outcome: ``t17 succeeded on n3 in 1.2s``."""
     attempt = task.last_attempt
     text = f"{task.task_id} {task.state}"
     if attempt is not None:
@@ -142,20 +139,20 @@ def format_outcome(task: Task) -> str:
 
 
 def format_run_time(attempt: Attempt, now: int) -> str:
-    """Return how long an attempt ran; while it runs, the time since it got its slot."""
+    """Format an attempt's run time, or the elapsed time if it is still running."""
     if attempt.outcome is AttemptOutcome.RUNNING:
         return format_span(attempt.started_at_ms or attempt.occupied_at_ms, now)
     return format_span(attempt.started_at_ms, attempt.ended_at_ms)
 
 
 def stack(parts: Sequence[RenderableType]) -> Group:
-    """Return the parts, separated by blank lines."""
+    """Stack renderables vertically, separated by blank lines."""
     return Group(*[item for part in parts for item in (Text(), part)][1:])
 
 
 def render_task(task: Task, now: int) -> Group:
-    """Return all details of a task."""
-    # The table of attempts shortens reasons. This one can name killed processes, also if the task has succeeded.
+    """Render a task's details."""
+    # The attempts table truncates reasons. Show the last in full: it may list killed processes, even on success.
     note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
     fields: list[tuple[str, RenderableType | None]] = [
         ("task", Text(task.task_id, style="bold")),
@@ -220,7 +217,7 @@ def render_task(task: Task, now: int) -> Group:
 
 
 def render_attempts(task: Task, now: int) -> Table:
-    """Return a table with one line for each attempt."""
+    """Render a task's attempts as a table."""
     table = style.make_table(
         "Attempts",
         ">#",
@@ -247,7 +244,7 @@ def render_attempts(task: Task, now: int) -> Table:
 
 
 def _format_active_state(attempt: Attempt) -> str:
-    """Return the state of an attempt that has not ended; ``reserved`` means that its slot still runs another task."""
+    """Return an unfinished attempt's state. ``reserved`` means prefetched."""
     return "stopping" if attempt.stopping else "reserved" if attempt.reserved else "running"
 
 
@@ -266,7 +263,7 @@ def _format_job(task: Task) -> str | None:
 
 
 def render_jobs(jobs: Sequence[Job], now: int) -> Table:
-    """Return a table with one line for each job."""
+    """Render the job list."""
     owner = ["OWNER"] if measure_owners(jobs) else []
     table = style.make_table(
         "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK",
@@ -289,7 +286,7 @@ def render_jobs(jobs: Sequence[Job], now: int) -> Table:
 
 
 def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> RenderableType:
-    """Return the details of a job, with the reasons why its tasks have failed."""
+    """Render a job's details and grouped failures."""
     counts = Text()
     for state in ("pending", "running", "succeeded", "failed", "cancelled"):
         count = getattr(job, state)
@@ -321,7 +318,7 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
 
 
 def format_eviction(job: Job) -> str:
-    """Return how many results of a job are gone, and why."""
+    """Describe how many of a job's results were evicted."""
     return f"the results of {job.evicted_count} of {job.total} tasks were {EVICTED}"
 
 
@@ -336,7 +333,7 @@ def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = 
 
 
 def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
-    """Return the field with the arguments, as one line that can be pasted into a shell."""
+    """Return the command field as a single line that can be pasted into a shell."""
     line = " ".join(_quote(from_utf8(arg)) for arg in work.args)
     return "command" if work.kind == "shell" else "args", Segments(
         [Segment(line), Segment.line()]
@@ -344,7 +341,7 @@ def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
 
 
 def _quote(arg: str) -> str:
-    """Quote a word for a shell. One with control characters, such as a line break, needs the form ``$'...'``."""
+    """Shell-quote an argument, using ``$'...'`` if it contains control characters."""
     if sanitize(arg) == arg:
         return shlex.quote(arg)
     escaped = arg.encode(errors="surrogateescape").decode("latin-1").encode("unicode_escape").decode()
@@ -356,7 +353,7 @@ def _render_fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
     width = max(len(name) for name, _ in visible)
     parts: list[RenderableType] = []
     for is_line, rows in groupby(visible, lambda row: isinstance(row[1], Segments)):
-        if is_line:  # a table would add line breaks to a long command
+        if is_line:  # a table would wrap long commands
             parts += [Group(Text(name.ljust(width + 2), style="dim", end=""), value) for name, value in rows]
             continue
         grid = Table.grid(padding=(0, 2, 0, 0))
@@ -373,14 +370,13 @@ def _format_time(ms: int | None, now: int) -> str:
 
 
 def _list_inputs(task: Task) -> list[str]:
-    # If an argument refers to a blob, `files` contains the blob, too, with a name like "blob:...". The program sees no
-    # file for it.
+    # `files` also lists blobs that arguments refer to, as "blob:...". Those are not staged as files.
     names = [name for name in sorted(task.files) if not name.startswith("blob:")]
     return [*("standard input" if name == "-" else name for name in names), *task.inputs]
 
 
 def _render_lines(texts: Iterable[str]) -> Group | None:
-    lines = [Text(text) for text in texts]  # one `Text` for each line, because `Screen` escapes line breaks
+    lines = [Text(text) for text in texts]  # `SafeConsole` escapes newlines within a `Text`
     return Group(*lines) if lines else None
 
 
@@ -406,7 +402,7 @@ def qualify_explanation(explanation: Explanation) -> Explanation:
 
 
 def render_explanation(explanation: Explanation) -> RenderableType:
-    """Return the summary, what the task waits for, and a line for each node."""
+    """Render a scheduling explanation: the summary, wait conditions and per-node verdicts."""
     task = explanation.task
     header = Text(f"{task.task_id} ", style="bold")
     header.append_text(style.colorize(str(task.state))).append(f"  {explanation.summary}")
@@ -430,7 +426,7 @@ def render_explanation(explanation: Explanation) -> RenderableType:
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:
-    """Return each reason once, with the number of its tasks: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
+    """Group explanations by reason: ``9 x waits for a slot to become free (2, 3, 4, ...)``."""
     tasks = [replace(item.task, reason=_generalize_reason(item)) for item in explanations]
     warning = style.render_staleness(explanations[0].read)
     lines = [] if warning is None else [warning]
@@ -442,7 +438,7 @@ def render_reasons(explanations: Sequence[Explanation]) -> Group:
 
 
 def _generalize_reason(explanation: Explanation) -> str:
-    """Return the summary without the id of its task and its place in the queue. If no node fits, add why."""
+    """Strip the task id and queue position from a summary. If no node fits, append the reasons."""
     reason = re.sub(
         r"^t\d+ |; \d+ tasks? \w+ before it in the queue$|, after t\d+(, t\d+)*$|(?<=it is paused), and \d+ more$",
         "",
@@ -458,7 +454,7 @@ def _render_bool(value: bool) -> Text:
 
 
 def render_blobs(stats: Sequence[BlobStat]) -> Table:
-    """Return a table with one line for each blob."""
+    """Render the blob list."""
     table = style.make_table("Blobs", "DIGEST", ">SIZE", ">USED BY", "NODES", "NAMES")
     for stat in stats:
         table.add_row(

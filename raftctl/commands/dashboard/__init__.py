@@ -1,1 +1,1 @@
-"""``raftctl dashboard``, ``record`` and ``replay``. The page and its server are in `raftctl.dashboard`."""
+"""``raftctl dashboard``, ``record`` and ``replay``. The web application is in `raftctl.dashboard`."""

@@ -1,4 +1,4 @@
-"""``raftctl dashboard``: serve a web page that shows the cluster, to the browser of this user."""
+"""``raftctl dashboard``: serve the web dashboard locally."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _RESERVED_PATHS = (
     "pause",
     "resume",
 )
-"""If a proxy had one of these paths, the server could not tell whether the proxy has removed it from a request."""
+"""Not allowed as a proxy prefix: the server could not tell whether the proxy had stripped it."""
 
 _URL = re.compile(
     r"(https?)://([a-z0-9._-]+|\[[0-9a-f:]+\])(?::([0-9]{1,5}))?(/[\w.~@%+/-]*)?", re.ASCII | re.IGNORECASE
@@ -71,9 +71,9 @@ async def dashboard(
     """
     url = url and _normalize_url(url)
     require_web_extra()
-    from raftctl.dashboard.server import Dashboard  # needs the packages that were just checked
+    from raftctl.dashboard.server import Dashboard  # requires the web extra
 
-    await client.admin.members()  # a wrong cluster or token is an error of this command, not of the page
+    await client.admin.members()  # fail fast on a wrong cluster or token
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
     actions = (
         {} if record is None else _build_node_actions(options, can_partition=record.options.fault_injection)
@@ -92,7 +92,7 @@ async def dashboard(
 
 
 def _normalize_url(url: str) -> str:
-    """Return the value of ``--url`` with a host in lower case, without a default port and a slash at its end."""
+    """Normalize ``--url`` to match browser origins: lowercase host, no default port, no trailing slash."""
     match = _URL.fullmatch(url)
     if match is None:
         raise UsageError(
@@ -107,7 +107,7 @@ def _normalize_url(url: str) -> str:
 
 
 def _build_node_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[str, NodeAction]:
-    """Return what the page can do to the nodes that this machine runs, and with `can_partition` to their connections."""
+    """Return the dashboard's fault injection and recovery actions for a local cluster."""
     launcher = Launcher(ClusterDirectory(options.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
 

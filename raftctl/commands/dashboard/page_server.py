@@ -1,4 +1,4 @@
-"""Serves a web page to the browsers of this machine, for `raftctl dashboard` and `raftctl replay`."""
+"""The loopback HTTP server shared by `raftctl dashboard` and `raftctl replay`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ OpenOption = Annotated[bool, typer.Option("--open", help="Open the page in the b
 
 
 def require_web_extra() -> None:
-    """Raise CliError if the packages for the server are not installed."""
+    """Raise CliError unless the optional web dependencies are installed."""
     if any(find_spec(package) is None for package in PACKAGES):
         raise CliError(
             "the web page needs packages that are not installed",
@@ -56,17 +56,16 @@ async def serve_app(
     open_browser: bool,
     url: str = "",
 ) -> None:
-    """Print the address of a page, and serve it until the program is interrupted.
+    """Print the application's URL and serve it until interrupted.
 
     Args:
-        make_app: returns the application for a port and a token.
-        token_prefix: what stands in the address between the port and the token.
-        open_browser: also open the page in the browser of this user.
-        url: the address under which browsers reach the port, without a slash at its end; empty if they do so directly.
+        make_app: creates the application from a port and a token.
+        token_prefix: the part of the URL between the port and the token.
+        url: the external URL behind a proxy or tunnel, if any, without a trailing slash.
     """
     from raftctl.dashboard.server import serve
 
-    # A tunnel or a proxy leads to one port. If another program has that port, it would get the token.
+    # A proxy or tunnel targets a fixed port. Falling back to another would leak the token to whoever holds that one.
     with _listen(DEFAULT_PORT if url and port is None else port) as listener:
         actual_port, token = listener.getsockname()[1], secrets.token_urlsafe(16)
         local_url = f"http://127.0.0.1:{actual_port}"
@@ -82,7 +81,7 @@ async def serve_app(
 
 
 def _listen(port: int | None) -> socket.socket:
-    """Return a socket for this port of 127.0.0.1. None is the default port, or a free one if it is in use."""
+    """Listen on 127.0.0.1. If `port` is None, try the default port and fall back to an ephemeral one."""
     try:
         return socket.create_server(("127.0.0.1", DEFAULT_PORT if port is None else port))
     except OSError as error:
@@ -94,12 +93,11 @@ def _listen(port: int | None) -> socket.socket:
 
 
 async def _open_browser(address: str, first_request: asyncio.Event) -> None:
-    """Open an address in the browser of this user.
+    """Open a URL in the user's browser without exposing its token in `ps`.
 
-    `ps` shows the arguments of a browser to all users, and the address contains the token. So the argument is a file
-    that only this user can read. It sends the browser to the address, and is removed when the browser has gone there.
+    The browser is passed a private redirect file, which is deleted after the first request.
     """
-    # Browsers that are installed as snaps cannot read hidden directories, and have a /tmp of their own.
+    # Snap-packaged browsers cannot read hidden directories and have a private /tmp.
     home = Path.home()
     directory = home if os.access(home, os.W_OK) else None
     with (

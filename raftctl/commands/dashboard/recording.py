@@ -1,4 +1,4 @@
-"""``raftctl record`` and ``raftctl replay``: keep what the web page shows in a file, and play it again."""
+"""``raftctl record`` and ``raftctl replay``: save the dashboard feed to a file and play it back."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftctl.errors import UsageError, attach_filename
 app = CommandGroup()
 
 LINGER_S = 1.0
-"""Messages can be this much later than what they report. So the recording goes on for this long after Ctrl-C."""
+"""How long recording continues after Ctrl-C, since messages lag behind the events they report."""
 
 
 @app.command()
@@ -51,7 +51,7 @@ async def record(
       raftctl record monday.gz --for 10m
     """
     duration_s = None if for_ is None else parse_duration_ms(for_) / 1000
-    await client.admin.members()  # a wrong cluster or token is an error of this command
+    await client.admin.members()  # fail fast on a wrong cluster or token
     with capture_signals() as signals, attach_filename(file), _create_private(file) as stream:
         output.notify(options, f"Recording to {sanitize(str(file))}. Ctrl-C ends it.")
         feed = Feed(client, client.heading or client.title)
@@ -63,7 +63,7 @@ async def record(
         writer.cancel()
         await asyncio.wait({writer})
         if not writer.cancelled():
-            writer.result()  # it ends by itself only with an error
+            writer.result()  # re-raise the error that stopped the writer
         size_bytes = stream.tell()
     _report_saved(options, file, size_bytes)
 
@@ -74,7 +74,7 @@ def _report_saved(options: GlobalOptions, path: Path, size_bytes: int) -> None:
 
 
 def _create_private(path: Path) -> BinaryIO:
-    """Create a file that only its owner can read. Do not replace a file: it may be an earlier recording."""
+    """Create an owner-only file. Fails if it exists, to protect earlier recordings."""
     return open(path, "xb", opener=partial(os.open, mode=0o600))
 
 
@@ -108,7 +108,7 @@ async def replay(
         _report_saved(options, html, size_bytes)
         return
     require_web_extra()
-    from raftctl.dashboard.server import create_replay_app  # needs the packages that were just checked
+    from raftctl.dashboard.server import create_replay_app  # requires the web extra
 
     document = build_replay_html(messages)
     await serve_app(

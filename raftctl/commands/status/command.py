@@ -1,4 +1,4 @@
-"""``raftctl status``: show the leader, the running tasks, the free nodes and the latest results."""
+"""``raftctl status``: show the leader, running tasks, free nodes and recent results."""
 
 from functools import partial
 from typing import Annotated
@@ -46,7 +46,7 @@ async def status(
     if watch:
         await watch_status(options, client, stale=stale)
         return
-    # Without --timeout, wait only briefly for a leader. If there is none, the user still wants to see a status.
+    # By default, wait only briefly for a leader: a stale status is better than none.
     fetch_view = partial(
         client.cluster_view, stale=stale, leader_timeout_s=options.timeout_s(LEADER_TIMEOUT_S)
     )

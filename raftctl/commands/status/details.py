@@ -1,4 +1,4 @@
-"""What the tables of ``raftctl status`` show besides the status: why tasks wait, and what running tasks need."""
+"""Supplementary queries for ``raftctl status``: pending reasons and resource requests."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from raftctl.views.status import Details, count_standalone
 
 TIMEOUT_S = 2.0
 EXPLANATION_TTL_MS = 2_000
-"""A reason is not asked for again within this time."""
 MAX_SCANNED = 20
 MAX_EXPLAINED = 3
 MAX_RUNNING = 1_000
 
 
 async def read_details(client: AsyncClient, status: Status, previous: Details) -> Details:
-    """Return the details of a status, or `before` if the leader does not answer. The next status then says why."""
+    """Fetch the details for a status. Falls back to `previous` during an outage, which the next status reports."""
     if status.read.stale:
         return previous
 
@@ -28,7 +27,7 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
             return cached
         try:
             return tuple([await client.explain(id_) for id_ in await _sample_pending(client, status, job_id)])
-        except NotFound:  # it was deleted after the status
+        except NotFound:  # deleted since the status was read
             return ()
 
     job_ids = [row.job_id for row in status.jobs if not row.running and not row.paused]
@@ -46,7 +45,7 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
 
 
 async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> list[str]:
-    """Return a waiting task of a job; without `job_id`, some waiting tasks that belong to no job."""
+    """Return one pending task id from a job or, if `job_id` is empty, a few standalone ones."""
     task_ids = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
     for newest_first in (False, True):
         if not task_ids:

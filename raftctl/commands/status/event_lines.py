@@ -1,4 +1,4 @@
-"""Prints events line by line: changes in the log, and Raft events such as elections."""
+"""Line-oriented output for state changes and Raft events."""
 
 from __future__ import annotations
 
@@ -27,19 +27,18 @@ def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
 
 
 def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, events: Sequence[RaftEvent]) -> None:
-    """Say on stderr which nodes do not answer, and which events are not known any more."""
+    """Warn on stderr about unreachable nodes and incomplete event histories."""
     for note in raft_events.describe_gaps(update, events):
         output.notify(options, note)
 
 
 class EventPrinter:
-    """Prints the changes in the log, and Raft events between them.
+    """Prints state changes interleaved with Raft events.
 
     Args:
-        client: reads the changes.
-        ids: print only changes of these tasks and jobs; empty means all.
-        tail: until `flush_tail` is called, print nothing and keep the last ones, at most this many; None prints all.
-        show_leader: whether to print which node leads, at the beginning and when another node leads.
+        ids: the tasks and jobs to filter by; empty for all.
+        tail: buffer the last `tail` events until `flush_tail` is called. None disables buffering.
+        show_leader: print the initial leader and every leader change.
     """
 
     def __init__(
@@ -54,19 +53,15 @@ class EventPrinter:
         self._options = options
         self._client = client
         self._ids = set(ids)
-        # The cluster selects the changes of one task or job. For several, it sends all changes.
+        # The server can only filter by one id. Multiple ids are filtered client-side.
         self._filter = {"job_id" if is_job(ids[0]) else "task_id": ids[0]} if len(ids) == 1 else {}
         self._show_leader = show_leader
         self.raft_backlog: deque[RaftEvent] = deque()
-        """Raft events to print between the changes, sorted by time."""
+        """Raft events still to be interleaved, in chronological order."""
         self._tail: deque[Change | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
 
     async def print_changes(self, from_index: int, to_index: int, *, warn_on_gap: bool = False) -> None:
-        """Print the changes of these log entries; with `to_index` 0, continue until cancelled.
-
-        Args:
-            warn_on_gap: whether to say that the first changes are not kept any more.
-        """
+        """Print the changes in a log index range. If `to_index` is 0, follow until cancelled."""
         stream = self._client.watch(from_index=from_index, to_index=to_index, **self._filter)
         async with aclosing(stream) as batches:
             async for batch in batches:
@@ -87,16 +82,16 @@ class EventPrinter:
         if len(self._ids) <= 1:
             return True
         if change.task is None:
-            return change.message in self._ids  # the message of a change of a job is its id
+            return change.message in self._ids  # job changes carry the job id as their message
         return change.task.task_id in self._ids or change.task.job_id in self._ids
 
     def flush_raft_events(self, until_ms: float = math.inf) -> None:
-        """Print the Raft events up to this time."""
+        """Print the queued Raft events up to `until_ms`."""
         while self.raft_backlog and self.raft_backlog[0].at_ms <= until_ms:
             self._print(self.raft_backlog.popleft())
 
     def flush_tail(self) -> None:
-        """Print what was kept, and from now on everything at once."""
+        """Print the buffered events and stop buffering."""
         tail, self._tail = self._tail, None
         for event in tail or ():
             self._print(event)

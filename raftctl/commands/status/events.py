@@ -1,4 +1,4 @@
-"""``raftctl events``: print the changes of tasks, jobs and nodes, and the elections."""
+"""``raftctl events``: print task, job and node changes, and elections."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def events(
     ids = await resolve_ids(client, [job], IdKind.JOBS) if job else []
     ids += await resolve_ids(client, [task], IdKind.ALL) if task else []
     is_filtered = from_index is not None or bool(ids)
-    # Whether to print first what has happened so far, and to continue from there.
+    # A bounded read prints the history up to the current commit index; --follow then resumes from there.
     is_bounded = not follow or not is_filtered or tail is not None
     last_index = (await client.status(recent_count=0)).commit_index if is_bounded else 0
     printer = EventPrinter(options, client, ids, tail, show_leader=follow and is_filtered)

@@ -1,8 +1,8 @@
-"""``raftctl status --watch``: show the status until the command is interrupted.
+"""``raftctl status --watch``: display the status until interrupted.
 
-One asyncio task reads the stream of changes. Another one asks for the whole status, soon after each change and at least
-every second. The whole status also shows problems that cause no log entry, such as a node that does not answer. On a
-terminal, the status is drawn again in the same place. Otherwise, changes are printed as lines or JSON.
+One asyncio task streams changes. Another polls the full status after each change, and periodically when idle, to catch
+problems that produce no log entry, such as an unreachable node. A terminal is redrawn in place; other destinations
+receive text or JSON lines.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ POLL_TIMEOUT_S = 2.0
 
 @dataclass(slots=True)
 class _WatchState:
-    """The latest status.
+    """State shared by the change stream, the poller and the display.
 
     Attributes:
-        view: the latest status, from the time `fetched_at_ms`.
-        led: the last known leader, also while there is no leader.
-        has_changed: set when changes arrive.
+        problem: the error message if the last poll failed.
+        last_leader: retained while there is no leader.
+        has_changed: wakes the poller when changes arrive.
     """
 
     cluster: str
@@ -53,7 +53,7 @@ class _WatchState:
     has_changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def record_view(self, view: ClusterView) -> list[Text]:
-        """Store a new status. Return a line for each change of the leader, the voters and the cut connections."""
+        """Store a new status, and return notices for leader, quorum and partition changes."""
         previous = self.view
         self.view, self.fetched_at_ms, self.problem = view, now_ms(), None
         notices = []
@@ -86,12 +86,11 @@ def _describe_quorum(previous: ClusterView, view: ClusterView) -> str:
 
 
 def _describe_partition(view: ClusterView) -> str:
-    """Return which nodes cannot reach each other, as a line for pipes and files."""
     return views.format_partition(view) or "healed: every node can reach every other"
 
 
 async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
-    """Show the status until the command is interrupted."""
+    """Display the status until interrupted."""
     output.require_streamable(options)
     state = _WatchState(client.heading)
     with ExitStack() as stack:
@@ -138,21 +137,21 @@ async def _poll_status(client: AsyncClient, state: _WatchState, display: _Displa
 
 
 class _Display:
-    """The base class for the ways to show the status: as a picture, as lines, or as JSON."""
+    """Base class for the terminal, line and JSON displays."""
 
     async def run(self) -> None:
-        """Return when the user has seen enough."""
+        """Run until the user quits."""
         await asyncio.Event().wait()
 
     def on_changes(self, batch: WatchBatch) -> None:
-        """Show changes of tasks and nodes that have just arrived."""
+        """Handle a batch from the change stream."""
 
     async def on_status(self, lines: list[Text]) -> None:
-        """Show a new status, or that there was no answer."""
+        """Handle a completed poll, whether it succeeded or failed."""
 
 
 class _LineDisplay(_Display):
-    """Prints a line for each change, for pipes, files and simple terminals."""
+    """Prints one line per change, for pipes, files and dumb terminals."""
 
     def __init__(self, state: _WatchState) -> None:
         self._state = state
@@ -187,7 +186,7 @@ class _LineDisplay(_Display):
 
 
 class _JsonDisplay(_Display):
-    """Prints the whole status as a line of JSON whenever it has changed, with the ``changes`` since the last line."""
+    """Prints the full status as a JSON line whenever it changes, including the ``changes`` since the last line."""
 
     def __init__(self, state: _WatchState) -> None:
         self._state = state
@@ -211,7 +210,7 @@ class _JsonDisplay(_Display):
 
 
 def _strip_volatile(document: dict[str, Any]) -> dict[str, Any]:
-    """Return the status without values that change all the time. If only these have changed, no line is printed."""
+    """Drop constantly changing fields, which should not trigger output on their own."""
     timers = ("elapsed_ms", "last_seen_ms", "lease_left_ms", "left_ms")
     counters = ("answered_by", "applied_index", "commit_index")
     stable = {key: value for key, value in document.items() if key not in counters}
@@ -221,7 +220,7 @@ def _strip_volatile(document: dict[str, Any]) -> dict[str, Any]:
 
 
 class _TerminalDisplay(_Display):
-    """Draws the status on a terminal, always in the same place. Elapsed times also advance between two answers."""
+    """Redraws the status in place. Elapsed times keep advancing between polls."""
 
     def __init__(self, state: _WatchState, client: AsyncClient, screen: AlternateScreen) -> None:
         self._state = state
@@ -258,7 +257,7 @@ class _TerminalDisplay(_Display):
         while True:
             self._draw()
             with suppress(TimeoutError):
-                async with asyncio.timeout(1 - now_ms() % 1000 / 1000):  # the lanes move at each full second
+                async with asyncio.timeout(1 - now_ms() % 1000 / 1000):  # sparklines advance on the second
                     if b"q" in await keys.get():
                         return
 

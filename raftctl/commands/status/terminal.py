@@ -1,4 +1,4 @@
-"""The terminal of ``raftctl status --watch``: its alternate screen and its keys."""
+"""Alternate screen and keyboard handling for ``raftctl status --watch``."""
 
 import asyncio
 import contextlib
@@ -18,20 +18,20 @@ from raftctl.views.style import to_ascii
 
 
 def _has_keyboard() -> bool:
-    """Return whether stdin is a terminal that this process may read. In the background, reading would stop it."""
+    """Return whether stdin is a readable terminal. A background job would be suspended if it tried to read."""
     try:
         return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:  # it is not the controlling terminal
+    except OSError:  # not the controlling terminal
         return os.isatty(0)
 
 
 class AlternateScreen:
-    """A picture that fills the terminal and is drawn again and again, until the ``with`` block ends.
+    """A context manager for full-screen output that restores the terminal on exit.
 
-    Only lines that have changed are written, so that nothing flickers. Afterwards, the terminal is as it was.
+    Only changed lines are rewritten, to avoid flicker.
 
     Attributes:
-        on_keys: the running event loop calls this with the keys that were pressed. They are not printed.
+        on_keys: called from the event loop with keyboard input, which is not echoed.
     """
 
     def __init__(self) -> None:
@@ -49,9 +49,9 @@ class AlternateScreen:
             self._cleanup.callback(termios.tcsetattr, 0, termios.TCSAFLUSH, termios.tcgetattr(0))
             self._cleanup.callback(loop.remove_reader, 0)
             tty.setcbreak(0, termios.TCSANOW)
-            # A terminal that was closed returns no bytes.
+            # EOF means that the terminal was closed; treat it as quit.
             loop.add_reader(0, lambda: self.on_keys(os.read(0, 1024) or b"q"))
-        self._write("\x1b[?1049h\x1b[?25l")  # the alternate screen, without a cursor
+        self._write("\x1b[?1049h\x1b[?25l")  # enter the alternate screen and hide the cursor
         self._cleanup.callback(self._write, "\x1b[?25h\x1b[?1049l")
         return self
 
@@ -60,15 +60,15 @@ class AlternateScreen:
             self._cleanup.close()
 
     def draw(self, renderable: RenderableType) -> None:
-        """Replace the picture. If it does not fit, leave out its last lines."""
-        if not self._reads_keys and _has_keyboard():  # `fg` sends no signal to a job that runs
+        """Draw a frame, cropped to the terminal height."""
+        if not self._reads_keys and _has_keyboard():  # `fg` does not signal a job that is already running
             self.__exit__()
             self.__enter__()
         size = (self.console.width, self.console.height)
         with self.console.capture() as capture:
             self.console.print(renderable)
         lines = capture.get().splitlines()[: size[1]]
-        # With LC_ALL=C, Python writes UTF-8 although the terminal may not understand it.
+        # With LC_ALL=C, Python writes UTF-8 even if the terminal does not support it.
         if not all(name.lower().startswith("utf") for name in (self.console.encoding, locale.getencoding())):
             lines = list(map(to_ascii, lines))
         lines += [""] * (size[1] - len(lines))
@@ -82,7 +82,7 @@ class AlternateScreen:
         self._lines, self._size = lines, size
 
     def reraise_signal(self, signum: int) -> None:
-        """Restore the terminal, and let a signal end this process, or stop it until ``fg`` in the case of Ctrl-Z."""
+        """Restore the terminal and apply the signal's default action: exit or, for Ctrl-Z, suspend until ``fg``."""
         self.__exit__()
         if signum != signal.SIGTSTP:
             signal.signal(signum, signal.SIG_DFL)

@@ -1,4 +1,4 @@
-/** What buttons do: they ask first if much is changed, and always say what has happened. */
+/** Button actions, with confirmation dialogs and result notices. */
 
 import { post } from './connection.js'
 import { byId, createLink, setText } from './elements.js'
@@ -10,10 +10,10 @@ const BATCH_SIZE = 1_000
 let timer = 0
 let completionListener = () => {}
 
-/** Call a function after each request of a button. */
+/** Register the listener to call after each action. */
 export function onActionComplete(listener) { completionListener = listener }
 
-/** Show texts and links at the bottom of the window. An error stays until it is clicked or replaced. */
+/** Show a notice at the bottom of the window. Errors persist until clicked or replaced. */
 function notify(parts, isError = false) {
   const notice = byId('notice')
   clearTimeout(timer)
@@ -23,20 +23,20 @@ function notify(parts, isError = false) {
   if (parts.length && !isError) timer = setTimeout(notice.onclick, NOTICE_MS)
 }
 
-/** Show why something has failed, unless the user has closed what asked for it. */
+/** Show an error, unless the request was aborted. */
 export function showError(error) {
   if (error.name !== 'AbortError') notify([error.message], true)
 }
 
 addEventListener('hashchange', () => { if (byId('notice').className) notify([]) })
 
-/** Say that an answer is late, for example because no node leads. The next notice ends this. */
+/** Show a waiting notice if the response is slow, such as during an election. The next notice cancels it. */
 function scheduleWaitNotice() {
   notify([])
   timer = setTimeout(() => byId('notice').append('Waiting for the cluster…'), SLOW_MS)
 }
 
-/** Carry out the request of a button, and show what `send` returns. The button cannot be used meanwhile. */
+/** Run `send` with the button disabled, and show its result as a notice. */
 export async function runAction(button, send) {
   button.disabled = true
   scheduleWaitNotice()
@@ -45,7 +45,7 @@ export async function runAction(button, send) {
   completionListener()
 }
 
-/** Ask a question. Return whether the user has pressed the button with the text `yes`. */
+/** Show a confirmation dialog. Resolves to whether the user confirmed. */
 export async function askConfirmation(question, confirmLabel) {
   notify([])
   const dialog = byId('confirm')
@@ -60,7 +60,7 @@ export async function askConfirmation(question, confirmLabel) {
   return dialog.returnValue === 'yes'
 }
 
-/** Send ids in several requests if they are many. Return the answers. */
+/** POST ids in sequential batches, and return the responses. */
 async function postInBatches(path, ids) {
   const responses = []
   for (let start = 0; start < ids.length; start += BATCH_SIZE) {
@@ -72,23 +72,23 @@ async function postInBatches(path, ids) {
   return responses
 }
 
-/** Cancel tasks and jobs. Return what to tell the user. */
+/** Cancel tasks and jobs, and return the notice to show. */
 export async function cancel(ids) {
   const total = (await postInBatches('/cancel', ids)).reduce((sum, response) => sum + response.count, 0)
   return [total ? `Cancelled ${formatTasks(total)}.` : 'Nothing was cancelled: it has ended already.']
 }
 
-/** Pause or resume a job. Return what to tell the user. */
+/** Pause or resume a job, and return the notice to show. */
 export async function setPaused(id, paused) {
   const total = (await post(paused ? '/pause' : '/resume', [id])).count
   return [paused ? `Paused ${formatTasks(total)}. Running tasks go on.` : `Resumed ${formatTasks(total)}.`]
 }
 
-/** Submit tasks and jobs again, and pass the id of the first new one to `open`. Return what to tell the user. */
+/** Retry tasks and jobs, pass the first new id to `open`, and return the notice to show. */
 export async function retry(ids, open = () => {}) {
   const retries = (await postInBatches('/retry', ids)).flat()
   const revived = retries.reduce((sum, reply) => sum + reply.revived, 0)
-  const note = retries.findLast(reply => reply.note)?.note // a later retry may bring back what an earlier one has left out
+  const note = retries.findLast(reply => reply.note)?.note // a later retry may requeue what an earlier one skipped
   const suffix = `${revived ? `, with ${formatTasks(revived)} that the failure had cancelled` : ''}.${note ? ` Note: ${note}` : ''}`
   open(retries[0].id)
   return ids.length === 1 ? [`${ids[0]} runs again as `, createLink(retries[0].id), suffix] : [`Submitted ${formatTasks(retries.length)} again${suffix}`]

@@ -1,9 +1,8 @@
 /**
- * All attempts, as columns of numbers: as objects, 100,000 of them would need ten times the memory. A "row" is the
- * position of an attempt in the columns.
+ * Columnar storage for attempts: 100,000 objects would take ten times the memory. A "row" is an index into the columns.
  */
 
-/** How an attempt is drawn. A higher number must not be hidden by a lower one that shares its pixel. */
+/** Display categories. When attempts share a pixel, the highest value wins. */
 export const Category = { CANCELLED: 1, SUCCEEDED: 2, RUNNING: 3, LOST: 4, FAILED: 5 }
 
 const CATEGORIES = {
@@ -23,19 +22,19 @@ const COLUMN_TYPES = {
 
 export class AttemptTable {
   /**
-   * @param columns the names of the values in a row of the server, in their order
-   * @param outcomes the names of the outcomes; an attempt has the position of its outcome
+   * @param columns the column names, in the server's row order
+   * @param outcomes the outcome names, indexed by the `outcome` column
    */
   constructor(columns = Object.keys(COLUMN_TYPES), outcomes = ['running'], texts = []) {
     this.count = 0
     this.texts = texts
-    /** The rows of each slot, by start. Two attempts never overlap on one slot. */
+    /** Each slot's rows, sorted by start time. Attempts on one slot never overlap. */
     this.lanes = new Map()
     this.failures = []
-    this.titles = new Map() // of the latest tasks, by their numbers
-    this.labels = new Map() // the values of those that have any
-    this.latest = new Map() // the row of the latest attempt of each task
-    this.firstStart = Infinity // when the first attempt started
+    this.titles = new Map() // by task id; recent tasks only
+    this.labels = new Map() // sweep values, by task id
+    this.latest = new Map() // the latest attempt's row, by task id
+    this.firstStart = Infinity
     this.columns = columns
     this.outcomes = outcomes
     this.categories = Uint8Array.from(outcomes, outcome => CATEGORIES[outcome] ?? Category.LOST)
@@ -52,7 +51,7 @@ export class AttemptTable {
     this.capacity = capacity
   }
 
-  /** Add an attempt, or take over its new values. */
+  /** Insert or update an attempt. */
   upsert(values) {
     const key = values[0] * 4096 + values[1]
     let row = this.rows.get(key)
@@ -75,7 +74,7 @@ export class AttemptTable {
     const key = laneKey(this.nodeName(row), this.slot[row])
     if (!this.lanes.has(key)) this.lanes.set(key, [])
     const lane = this.lanes.get(key)
-    let position = lane.length // nearly always the end
+    let position = lane.length // almost always an append
     while (position && this.started[lane[position - 1]] > this.started[row]) position--
     lane.splice(position, 0, row)
   }
@@ -83,7 +82,7 @@ export class AttemptTable {
   category(row) { return this.categories[this.outcome[row]] }
   isRunning(row) { return this.ended[row] === 0 }
   nodeName(row) { return this.texts[this.node[row]] }
-  /** Return when an attempt ended, or the present if it still runs. */
+  /** Return an attempt's end time, or `now` if it is still running. */
   endTime(row, now) { return this.ended[row] || now }
   title(row) {
     const name = this.texts[this.name[row]]
@@ -94,19 +93,19 @@ export class AttemptTable {
     return OUTCOME_LABELS[outcome] ?? outcome.replaceAll('_', ' ')
   }
 
-  /** Return the rows that run now. */
+  /** Return the rows of running attempts. */
   running() {
     return [...this.lanes.values()].map(lane => lane.at(-1)).filter(row => this.isRunning(row))
   }
 
-  /** Return the rows of a task, the first attempt first. */
+  /** Return a task's rows in attempt order. */
   rowsForTask(taskId) {
     const rows = []
     for (let row = 0; row < this.count; row++) if (this.task[row] === taskId) rows.push(row)
     return rows.sort((a, b) => this.attempt[a] - this.attempt[b])
   }
 
-  /** Return the numbers of the tasks of a job that have succeeded. */
+  /** Return the ids of a job's succeeded tasks. */
   succeededTasks(job) {
     const taskIds = []
     for (let row = 0; row < this.count; row++) {
@@ -115,12 +114,12 @@ export class AttemptTable {
     return taskIds
   }
 
-  /** Return when the last attempt ended; 0 if there is none. */
+  /** Return the latest end time, or 0 if there is none. */
   lastEnd() {
     return Math.max(0, ...[...this.lanes.values()].map(lane => this.ended[lane.at(-1)]))
   }
 
-  /** Return how many attempts ended in this time, with a result or an error. */
+  /** Count the attempts that succeeded or failed in [from, to). */
   countFinished(from, to) {
     let count = 0
     for (const lane of this.lanes.values()) {
@@ -135,7 +134,7 @@ export class AttemptTable {
   }
 }
 
-/** Return which of the four colours the succeeded tasks of a job have. */
+/** Return the palette index for a job's succeeded tasks. */
 export const jobColour = job => Math.max(0, job - 1) % 4
 
 export const laneKey = (node, slot) => `${node} ${slot}`

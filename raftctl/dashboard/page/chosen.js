@@ -1,4 +1,4 @@
-/** One task, one node or one picture, in the place of the list of tasks. */
+/** The detail panel for a task, node or rendered image. It replaces the task list while open. */
 
 import { runAction, cancel, retry } from './actions.js'
 import { post, get, isLive, request, streamText } from './connection.js'
@@ -7,15 +7,15 @@ import { Refresher } from './refresher.js'
 import { formatCount, formatDate, formatDuration } from './words.js'
 
 const IMAGE_SIGNATURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: 'image/gif' }
-const MAX_OUTPUT_CHARS = 100_000 // characters
+const MAX_OUTPUT_CHARS = 100_000
 const MAX_RESULT_BYTES = 10_000
 const MIN_IMAGE_HEIGHT = 280 // pixels
-const HEADER_BYTES = 76 // of a tile; `raftd/tasks/render/tile.py` documents its format
+const HEADER_BYTES = 76 // see `raftd/tasks/render/tile.py` for the tile format
 const RETRY_DELAY_MS = 1_000
-const MAX_TILE_REQUESTS = 4 // browsers open six connections to a server, and the messages need one
+const MAX_TILE_REQUESTS = 4 // browsers allow six connections per host, and the feed uses one
 
 export class DetailPanel {
-  /** @param leave called when the user closes the box */
+  /** @param onClose called when the user closes the panel */
   constructor(cluster, onClose) {
     Object.assign(this, { cluster, onClose })
     this.panel = byId('details')
@@ -24,7 +24,7 @@ export class DetailPanel {
     })
   }
 
-  /** Close the box. Return whether it was open. */
+  /** Close the panel, and return whether it was open. */
   close() {
     if (this.panel.hidden) return false
     this.controller?.abort()
@@ -34,7 +34,7 @@ export class DetailPanel {
     return true
   }
 
-  /** Note that the cluster has changed. See `Refresher.expire`. */
+  /** Mark the contents as stale. See `Refresher.invalidate`. */
   invalidate(isUrgent) { if (!this.controller?.signal.aborted) this.refresher?.invalidate(isUrgent) }
 
   /** Show a task, and keep it up to date. */
@@ -95,7 +95,7 @@ export class DetailPanel {
     ]))
   }
 
-  /** Show the picture of a job that renders. `update` adds the tiles that are ready. */
+  /** Show a render job's image. `update` adds tiles as they finish. */
   openImage(job) {
     const signal = this.#open(`j${job.id}: ${job.title}`)
     const canvas = createCanvas()
@@ -114,7 +114,7 @@ export class DetailPanel {
     try {
       for (let tasks = this.#missingTiles(image); tasks.length; tasks = this.#missingTiles(image)) {
         await Promise.all(tasks.slice(0, MAX_TILE_REQUESTS).map(async task => {
-          image.requestedTiles.add(task) // also if it fails: a lost result would be requested for ever
+          image.requestedTiles.add(task) // even on failure, or a lost result would be requested forever
           drawTile(image.canvas, await readResult(`t${task}`, image.signal))
         }))
       }
@@ -127,7 +127,7 @@ export class DetailPanel {
     return this.cluster.attempts.succeededTasks(job).filter(task => !requestedTiles.has(task))
   }
 
-  /** Show an empty box with a title. Return what ends its requests when it is closed. */
+  /** Open an empty panel. The returned signal aborts when it is closed or replaced. */
   #open(title, ...buttons) {
     this.controller?.abort()
     this.controller = new AbortController()
@@ -152,7 +152,7 @@ export class DetailPanel {
     } else if (type) {
       const source = URL.createObjectURL(new Blob([data], { type }))
       container.replaceChildren(create('img', { src: source, alt: `Result of ${id}`, onload: () => URL.revokeObjectURL(source) }))
-    } else if (data.byteLength && kind !== 'shell') { // the result of a program is the end of its output
+    } else if (data.byteLength && kind !== 'shell') { // a shell result only repeats the output's tail
       const text = new TextDecoder().decode(data.slice(0, MAX_RESULT_BYTES))
       const preview = text.includes('\0') ? `${formatCount(data.byteLength)} bytes. To save them: ${byId('command-prefix').textContent} result ${id} -o FILE`
         : data.byteLength > MAX_RESULT_BYTES ? `${text}…` : text
@@ -160,7 +160,7 @@ export class DetailPanel {
     }
   }
 
-  /** Show what the task has written, and continue while it runs. */
+  /** Stream a task's output until it finishes. */
   async #showOutput(container, id, signal) {
     const output = create('pre', { textContent: 'no output', tabIndex: 0, ariaLabel: 'Output' })
     container.replaceChildren(output)
@@ -169,7 +169,7 @@ export class DetailPanel {
       let text = ''
       try {
         for await (const chunk of streamText(`/tasks/${id}/output`, signal)) {
-          // Follow the end, unless the user has scrolled away from it.
+          // Auto-scroll unless the user has scrolled up.
           const isAtEnd = !text || output.scrollHeight - output.scrollTop - output.clientHeight < 2
           const { bottom } = output.getBoundingClientRect()
           const isInWindow = isFirst || (bottom > 0 && bottom <= innerHeight + 1)
@@ -182,7 +182,7 @@ export class DetailPanel {
         }
         return
       } catch (error) {
-        if (!(error instanceof TypeError)) throw error // proxies end a connection if the task is silent for a minute
+        if (!(error instanceof TypeError)) throw error // reconnect: proxies drop connections that are idle for a minute
       }
       await new Promise(resolve => setTimeout(resolve, RETRY_DELAY_MS))
     }
@@ -191,7 +191,7 @@ export class DetailPanel {
 
 const readResult = async (id, signal) => (await request(`/tasks/${id}/result`, { signal })).arrayBuffer()
 
-/** Return the elements that say why a task waits or has failed, what it is, and how its attempts went. */
+/** Render a task's pending or failure reason, fields and attempts. */
 function renderTask(task) {
   const reason = task.reason ?? task.waits
   const usage = task.attempts.findLast(attempt => attempt.usage)?.usage
@@ -234,10 +234,9 @@ function createTable(rows) {
 
 const isTile = data => new TextDecoder('latin1').decode(data.slice(0, 8)) === 'RAFTTILE'
 
-/** Return an empty canvas for a picture. */
 const createCanvas = () => create('canvas', { width: 1, height: 1, role: 'img', ariaLabel: 'Picture' })
 
-/** Draw a tile at its place. The first one gives the canvas the size of the picture. */
+/** Draw a tile. The first one sizes the canvas to the full image. */
 function drawTile(canvas, data) {
   const header = new DataView(data)
   const readUint32 = offset => header.getUint32(offset, true)
@@ -255,5 +254,5 @@ function drawTile(canvas, data) {
   canvas.getContext('2d').putImageData(tile, x, y)
 }
 
-/** Convert linear light to the brightness that screens expect (sRGB). */
+/** Apply the sRGB transfer function to a linear intensity. */
 const toSrgb = linear => (linear <= 0.0031308 ? 12.92 * linear : 1.055 * linear ** (1 / 2.4) - 0.055)

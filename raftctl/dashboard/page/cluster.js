@@ -1,4 +1,4 @@
-/** Everything that this page knows about the cluster. Messages of the server change it. */
+/** The client-side cluster model, updated by feed messages. */
 
 import { AttemptTable } from './attempts.js'
 import { isLive, now } from './connection.js'
@@ -11,7 +11,7 @@ export class Cluster {
     this.state = null
     this.problem = ''
     this.attempts = new AttemptTable()
-    this.reasons = new Map() // why tasks have failed, by their numbers
+    this.reasons = new Map() // failure reasons, by task id
     this.logs = []
     this.elections = []
     this.#analyzeEvents([])
@@ -62,52 +62,52 @@ export class Cluster {
     this.markers = buildMarkers(this.leaderships, this.absences)
   }
 
-  /** Whether the user may change the nodes and all tasks. In a recording, nothing can be changed. */
+  /** Whether the user may modify nodes and all tasks. Recordings are read-only. */
   get isOperator() { return isLive && this.state?.me.role === 'operator' }
 
-  /** Whether the user may cancel and retry any tasks. */
+  /** Whether the user's role allows cancelling and retrying. */
   get canSubmit() { return isLive && this.state?.me.role !== 'viewer' }
 
-  /** Return whether the user may cancel and retry the tasks of an owner. */
+  /** Return whether the user may cancel and retry an owner's tasks. */
   canModify(owner) { return this.isOperator || (this.canRead(owner) && this.state.me.role !== 'viewer') }
 
-  /** Return whether the user may read the output and the results of an owner. */
+  /** Return whether the user may read an owner's output and results. */
   canRead(owner) { return isLive && (['operator', 'viewer'].includes(this.state?.me.role) || this.state?.me.owner === owner) }
 
   get nodes() { return this.state?.nodes ?? [] }
 
-  /** Return the node that leads. While it is elected, or if no node answers, there is none. */
+  /** The current leader; null during an election or if the cluster is unreachable. */
   get leader() {
     const last = this.leaderships.at(-1)
     const isPartitioned = this.absences.some(absence => !absence.end && absence.node === this.state?.leader)
     return this.problem || isPartitioned || last?.end ? null : this.state?.leader
   }
 
-  /** Return the absence of a node at a time, or undefined. */
+  /** Return the downtime or partition affecting a node at `time`, if any. */
   findAbsence(node, time) {
     return this.absences.find(absence => absence.node === node && absence.start <= time && (!absence.end || absence.end > time))
   }
 
-  /** Return why a node takes no part now: down, paused or cut off. An empty text means that all is well. */
+  /** Return 'down', 'paused' or 'cut off', or '' for a healthy node. */
   faultState(name) {
     const health = this.nodes.find(node => node.name === name)?.health
     return health === 'down' || health === 'paused' ? health : this.findAbsence(name, this.now())?.cause ?? ''
   }
 
-  /** Return which of the three colours a term has. The term of a failed election has the colour of the next leader. */
+  /** Return a term's palette index. A term without a leader shares the next leader's colour. */
   termColour(term) {
     const first = this.leaderships[0]?.term ?? term
     return term < first ? 2 : this.leaderships.filter(tenure => tenure.term < term).length % 3
   }
 
-  /** Return the term of a committed entry; 0 if no node remembers where this term begins. */
+  /** Return a committed entry's term, or 0 if the term's first index is unknown. */
   committedTerm(index) {
     return Math.max(...[...this.termStarts.keys()].filter(term => this.termStarts.get(term) <= index), 0)
   }
 
   get isWorking() { return Boolean(this.state && this.state.pending + this.state.running) }
 
-  /** Return what is known about a task without asking the cluster, in the form of its answer. */
+  /** Build a task from feed data alone, in the shape of a `/tasks/{id}` response. */
   getTask(taskId) {
     const { attempts } = this
     const rows = attempts.rowsForTask(taskId)
@@ -128,8 +128,8 @@ export class Cluster {
   }
 
   /**
-   * Return a row of the list of tasks with what messages have told since the list was requested, at the time `asked`.
-   * Its duration is counted `until` a time at which the task is known to have run.
+   * Update a task list row with feed data received since `fetchedAt`.
+   * The result's `until` is the last time the task is known to have been running.
    */
   refreshRow(task, fetchedAt) {
     const { attempts } = this
@@ -140,7 +140,7 @@ export class Cluster {
     }
     const outcome = attempts.outcomes[attempts.outcome[row]]
     const reason = this.reasons.get(task.number)?.trim().split('\n')[0].replace(/^exit status 1: /, '')
-    // After other outcomes, the task runs again unless it has failed for good.
+    // Any other outcome requeues the task, unless it has failed permanently.
     const state = ['running', 'succeeded', 'cancelled'].includes(outcome) ? outcome : reason === undefined ? 'pending' : 'failed'
     return {
       ...task, ...(state !== task.state && { state, reason, note: '', paused: false }), attempt: attempts.attempt[row],
@@ -148,6 +148,6 @@ export class Cluster {
     }
   }
 
-  /** Return when something last happened: an attempt or a Raft event. */
+  /** Return the time of the latest finished attempt or Raft event. */
   lastChange() { return Math.max(this.attempts.lastEnd(), this.events.at(-1)?.at_ms ?? 0) }
 }

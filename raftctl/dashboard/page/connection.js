@@ -1,16 +1,15 @@
 /**
- * The source of everything that the page shows: the server of `raftctl dashboard`. In the page of a recording,
- * `recording.js` replaces this module, and exports the same names.
+ * The live data source: the `raftctl dashboard` server. Replays substitute `recording.js`, which has the same exports.
  */
 
 import { readLines, readText } from './streams.js'
 
-// Behind a proxy, the pages of several servers have one origin.
+// Keyed by base URL, because servers behind one proxy share an origin.
 const TOKEN_KEY = `token ${document.baseURI}`
 let clockOffset = 0
-let candidateToken = null // a token from the address. It replaces the stored one only if the server accepts it
+let candidateToken = null // from the URL; replaces the stored token only once the server accepts it
 
-/** Take a token out of the address. The addresses of tasks and jobs, such as #t17, are shorter. */
+/** Move a token out of the URL fragment. Task and job fragments such as #t17 are too short to match. */
 function extractToken() {
   if (!/^#[\w-]{22}$/.test(location.hash)) return
   candidateToken = location.hash.slice(1)
@@ -19,16 +18,16 @@ function extractToken() {
 extractToken()
 addEventListener('hashchange', extractToken)
 
-/** Whether the page shows the present, so that it can change the cluster, and ask for details. */
+/** Whether a cluster is available for queries and actions. */
 export const isLive = true
 
-/** Return the time that the page shows, on the clock of the cluster. No other part of the page reads a clock. */
+/** Return the displayed time on the cluster's clock. This is the dashboard's only source of wall-clock time. */
 export const now = () => Date.now() + clockOffset
 
-/** Return how fast this time passes. 0 is a pause. */
+/** Return the playback rate; 0 means paused. */
 export const speed = () => 1
 
-/** Send a request, and return the response. If it is refused, throw an error with the reason. */
+/** Send an authenticated request. Throws the server's error message on failure. */
 export async function request(path, options = {}) {
   const token = candidateToken ?? localStorage.getItem(TOKEN_KEY) ?? ''
   const response = await fetch(`.${path}`, { ...options, headers: { ...options.headers, 'x-raftctl-token': token } })
@@ -45,24 +44,24 @@ export async function request(path, options = {}) {
   throw new Error(hint ? `${message}; try: ${hint}` : message)
 }
 
-/** Return the answer to a question. */
+/** Send a GET request and return the parsed JSON response. */
 export const get = async (path, query = {}, signal) => (await request(`${path}?${new URLSearchParams(query)}`, { signal })).json()
 
-/** Ask the cluster to change something, and return its answer. */
+/** Send a POST request and return the parsed JSON response. */
 export const post = async (path, value = null) => (await request(path, { method: 'POST', body: JSON.stringify(value) })).json()
 
-/** Return the rows of the tasks that match a filter, and whether there are more. `task_lists.py` describes both. */
+/** Fetch a page of matching tasks. See `task_lists.py` for the filter and response. */
 export const findTasks = (cluster, filter, signal) => get('/tasks', filter, signal)
 
-/** Return the body of a long response. Without this header, the proxy of Jupyter holds it back until its end. */
+/** Return a streaming response body. Without this Accept header, Jupyter's proxy buffers the whole response. */
 const openStream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body
 
-/** Yield the texts of a response as they arrive. */
+/** Yield a response's text as it arrives. */
 export async function* streamText(path, signal) {
   yield* readText(await openStream(path, signal))
 }
 
-/** Yield the messages of the server: first one with everything so far, then each change. */
+/** Yield feed messages: a snapshot, then deltas. */
 export async function* streamMessages(signal) {
   for await (const line of readLines(await openStream('/messages', signal))) {
     const message = JSON.parse(line)

@@ -1,15 +1,15 @@
-/** The latest elections, step by step. The server decides what the steps are; this module draws them. */
+/** Step-by-step diagrams of recent elections. The server computes the steps. */
 
 import { create, byId, setText } from './elements.js'
 import { formatTime, formatDuration } from './words.js'
 
-const STEP_INTERVAL_MS = 1_800 // how long "Play slowly" shows each step
-const MIN_STEP_WIDTH = 60 // pixels of a step; if there is no space for all of them, some are hidden
-const HEADER_HEIGHT = 24 // the times
+const STEP_INTERVAL_MS = 1_800 // for "Play slowly"
+const MIN_STEP_WIDTH = 60 // pixels; steps that do not fit scroll out of view
+const HEADER_HEIGHT = 24 // holds the time labels
 const LANE_HEIGHT = 18
-const ARROWHEAD_SIZE = 7 // the size of an arrowhead
+const ARROWHEAD_SIZE = 7
 
-/** What goes from the nodes of a step to its peers, or to all others if it has none. */
+/** The arrow class per event. Arrows point to the step's peers, or to all other nodes if it has none. */
 const ARROW_STYLES = {
   asks_for_pre_votes: 'pre-vote', pre_voted: 'pre-vote', refused_pre_vote: 'rejected',
   asks_for_votes: 'vote', voted: 'vote', refused_vote: 'rejected', transfer_started: 'vote',
@@ -18,8 +18,8 @@ const ARROW_STYLES = {
 export class ElectionPanel {
   constructor(cluster) {
     this.cluster = cluster
-    this.selectedStart = null // the first time of the chosen election; null for the latest one
-    this.step = Infinity // the last step, also if more are added
+    this.selectedStart = null // identifies the selected election; null follows the latest
+    this.step = Infinity // follows the last step as more arrive
     byId('earlier').onclick = () => this.#switchElection(-1)
     byId('later').onclick = () => this.#switchElection(1)
     byId('back').onclick = () => this.#stepBy(-1)
@@ -31,7 +31,7 @@ export class ElectionPanel {
   render() {
     const { elections } = this.cluster
     byId('election').hidden = !elections.length
-    if (!elections.length || !byId('steps').clientWidth) return // Raft may be collapsed
+    if (!elections.length || !byId('steps').clientWidth) return // the Raft panel may be collapsed
     const index = this.#selectedIndex()
     const election = elections[index]
     const last = election.steps.length - 1
@@ -75,7 +75,7 @@ export class ElectionPanel {
     this.#goToStep(Math.min(this.step, last) + offset)
   }
 
-  /** Show a step, and stop playing. */
+  /** Show a step and stop playback. */
   #goToStep(step) {
     clearInterval(this.timer)
     this.timer = 0
@@ -96,7 +96,7 @@ export class ElectionPanel {
   }
 }
 
-/** Draws one election: a lane for each node, a column for each step. */
+/** Draws one election, with a lane per node and a column per step. */
 class SequenceDiagram {
   constructor(cluster, election, names, width) {
     Object.assign(this, { cluster, election, names, width })
@@ -127,7 +127,7 @@ class SequenceDiagram {
     return element
   }
 
-  /** Draw the line of a node within one column: dotted while it is away, thick while it leads. */
+  /** Draw a node's lane segment: dotted while absent, thick while leader. */
   #drawLane(name, index, winningStep) {
     const { at_ms: time } = this.election.steps[index]
     const y = this.y(name)
@@ -145,7 +145,7 @@ class SequenceDiagram {
     return parts
   }
 
-  /** Draw the messages of a step as arrows. If nothing is sent, mark the nodes that do something. */
+  /** Draw a step's messages as arrows or, if there are none, mark the acting nodes. */
   #drawMessages({ event, nodes, peers, at_ms: time }) {
     const kind = ARROW_STYLES[event]
     if (event === 'follows') return nodes.map(node => this.#drawArrow(peers[0], node, 'vote'))
@@ -157,7 +157,7 @@ class SequenceDiagram {
       createSvg('circle', { class: event === 'leads' ? 'won' : 'actor', cx: this.width / 2, cy: this.y(node), r: event === 'leads' ? 5 : 3.5 }))
   }
 
-  /** Draw an arrow between two nodes. A message that is lost ends on its way. */
+  /** Draw an arrow between two nodes. A dropped message stops short. */
   #drawArrow(from, to, kind, isLost) {
     const [x, y] = [this.width * 0.25, this.y(from)]
     const fraction = isLost ? 0.4 : 1

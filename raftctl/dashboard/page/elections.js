@@ -1,4 +1,4 @@
-/** What the Raft events of all nodes say about the past: who led, which nodes were away, and what to mark. */
+/** Derives leaderships, downtimes, partitions and timeline markers from Raft events. */
 
 import { joinWithVerb, joinNames } from './words.js'
 
@@ -6,11 +6,10 @@ const STEP_DOWN_EVENTS = new Set(['heard_later_term', 'no_quorum', 'disk_stalled
 const MERGE_WINDOW_MS = 1_000
 
 /**
- * Return the leaderships: {node, term, start, end}, oldest first. `end` is null if the node still leads.
+ * Return leaderships as {node, term, start, end}, oldest first. `end` is null for the current leader.
  *
- * A node forgets its events when its process ends. So the events of its followers count, too. A leader that is cut off
- * notices this only after a while, but cannot commit anything. So its leadership ends with the cut, unless it was
- * connected again before the others had chosen a new leader.
+ * Follower events count too, because a node loses its own when it exits. A partitioned leader cannot commit even
+ * before it steps down, so its leadership ends at the partition, unless that heals before a successor is elected.
  */
 export function findLeaderships(events, absences) {
   const byTerm = new Map()
@@ -31,16 +30,16 @@ export function findLeaderships(events, absences) {
   return sorted
 }
 
-/** Return when processes were down: {node, start, end, why}. `end` is null if the node is still down. */
+/** Return process downtimes as {node, start, end, cause}. `end` is null while the node is down. */
 export function findDowntimes(events) {
   const absences = []
   const ongoing = new Map()
   for (const { event, node, peers, at_ms: time } of events) {
     if (event === 'peer_ended') {
       for (const peer of peers) {
-        if (ongoing.has(peer)) continue // several nodes notice it
+        if (ongoing.has(peer)) continue // already reported by another node
         const last = absences.findLast(absence => absence.node === peer)
-        if (last && time - last.end < MERGE_WINDOW_MS) continue // this node has noticed it late
+        if (last && time - last.end < MERGE_WINDOW_MS) continue // a late report of the previous exit
         ongoing.set(peer, { node: peer, start: time, end: null, cause: 'down' })
         absences.push(ongoing.get(peer))
       }
@@ -52,7 +51,7 @@ export function findDowntimes(events) {
   return absences
 }
 
-/** Return when nodes were cut off from a majority of the voters, like `downtimes`. */
+/** Return the periods when nodes were partitioned from a quorum, in the same form as `findDowntimes`. */
 export function findPartitions(events, voters) {
   const absences = []
   const ongoing = new Map()
@@ -72,7 +71,7 @@ export function findPartitions(events, voters) {
   return absences
 }
 
-/** Return the times without a leader: {start, end}. `end` is null if no node leads now. */
+/** Return leaderless periods as {start, end}. `end` is null while there is no leader. */
 export function findLeaderGaps(leaderships) {
   return leaderships.flatMap((tenure, index) => {
     const next = leaderships[index + 1]
@@ -80,7 +79,7 @@ export function findLeaderGaps(leaderships) {
   })
 }
 
-/** Return the marks across the timeline: {at, text, term}. Faults have no term. */
+/** Return timeline markers as {time, text, term}. `term` is null for faults. */
 export function buildMarkers(leaderships, absences) {
   const markers = leaderships.map(({ node, term, start }) => ({ time: start, text: `${node} leads, term ${term}`, term }))
   const onsets = absences.map(absence => ({ ...absence, time: absence.start, state: absence.cause }))
@@ -96,7 +95,7 @@ export function buildMarkers(leaderships, absences) {
   return markers.sort((a, b) => a.time - b.time)
 }
 
-/** Return the sentence about the nodes, and whether all is well. */
+/** Return the cluster health headline. */
 export function summarizeHealth({ leader, nodes, absences, isWorking, problem }) {
   if (problem) return 'The cluster does not answer.'
   const listAbsent = cause => absences.filter(absence => !absence.end && absence.cause === cause).map(absence => absence.node).sort()

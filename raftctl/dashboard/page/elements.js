@@ -1,26 +1,25 @@
-/** Creates and updates elements. All texts become text nodes, so that names of tasks cannot contain markup. */
+/** DOM helpers. Strings always become text nodes, so task names cannot inject markup. */
 
 export const byId = id => document.getElementById(id)
 
-/** Return a new element. `properties` are those of the DOM, such as className and onclick. */
+/** Create an element with DOM `properties` such as className and onclick. */
 export function create(tag, properties = {}, ...children) {
   const element = Object.assign(document.createElement(tag), properties)
   element.append(...children)
   return element
 }
 
-/** Change a text only if it is another one, so that screen readers do not read it again. */
+/** Set an element's text only if it changed, so that screen readers do not announce it again. */
 export function setText(element, text) {
   if (element.textContent !== String(text)) element.textContent = text
 }
 
 /**
- * Show one child for each item. Children stay the same elements as long as their item exists: replaced ones would lose
- * the focus, and a click that has just begun.
+ * Reconcile `parent`'s children with `items` by key. Reusing elements preserves focus and in-progress clicks.
  *
- * @param key returns what identifies an item
- * @param make returns a new element
- * @param fill writes an item into its element
+ * @param getKey returns an item's unique key
+ * @param createChild creates the element for a new item
+ * @param updateChild renders an item into its element
  */
 export function renderList(parent, items, getKey, createChild, updateChild) {
   const existing = new Map([...parent.children].map(child => [child.dataset.key, child]))
@@ -41,23 +40,23 @@ export function renderList(parent, items, getKey, createChild, updateChild) {
   for (const child of existing.values()) child.remove()
 }
 
-/** Show the button below a list that leaves out this many rows, unless `showsAll`. `noun` is what one row shows. */
+/** Update the expand/collapse button of a list that hides `count` rows when collapsed. */
 export function renderMoreButton(button, count, noun, isExpanded) {
   button.hidden = count <= 0
   button.ariaExpanded = isExpanded
   setText(button, isExpanded ? `Show fewer ${noun}s` : `Show ${count} more ${noun}${count === 1 ? '' : 's'}`)
 }
 
-/** Return a link to a task or job, such as t17. */
+/** Create a link to a task or job, such as t17. */
 export const createLink = id => create('a', { href: `#${id}`, textContent: id })
 
-/** Open a task or job, such as t17. Without an id, show all tasks. */
+/** Navigate to a task or job, such as t17, or without an id to the task list. */
 export function navigate(id = '') {
   if (location.hash.slice(1) !== id) history.pushState(null, '', id ? `#${id}` : location.pathname)
   dispatchEvent(new Event('hashchange'))
 }
 
-/** Return a table row that also works with the keyboard. */
+/** Create a clickable, keyboard-accessible table row. */
 export function createRow(cellCount, onclick) {
   const row = create('tr', { tabIndex: 0, onclick }, ...Array.from({ length: cellCount }, () => create('td')))
   row.onkeydown = event => {

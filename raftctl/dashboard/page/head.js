@@ -1,10 +1,10 @@
-/** The head of the page: whether all is well, in one sentence and a few numbers. */
+/** The dashboard header: a health headline and task counts. */
 
 import { summarizeHealth } from './elections.js'
 import { create, byId, renderList, setText } from './elements.js'
 import { formatCount, formatDuration } from './words.js'
 
-/** The rate is that of this time until now. */
+/** The sliding window for the task completion rate. */
 export const RATE_WINDOW_MS = 10_000
 
 export function renderHeader(cluster, connectionError) {

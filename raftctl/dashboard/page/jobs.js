@@ -1,4 +1,4 @@
-/** The list of the latest jobs. */
+/** The list of recent jobs. */
 
 import { runAction, cancel, askConfirmation, retry, setPaused } from './actions.js'
 import { jobColour } from './attempts.js'
@@ -6,7 +6,7 @@ import { get, isLive } from './connection.js'
 import { createRow, create, byId, navigate, renderList, renderMoreButton, setText } from './elements.js'
 import { formatCount, formatDuration, formatTasks } from './words.js'
 
-const MIN_ROWS = 3 // jobs that have ended only fill the list up to this length
+const MIN_ROWS = 3 // finished jobs only pad the collapsed list to this length
 const MAX_UNFINISHED = 6
 
 const countFinished = job => job.succeeded + job.failed + job.cancelled
@@ -15,7 +15,7 @@ export class JobList {
   constructor(cluster) {
     this.cluster = cluster
     this.selectedId = 0
-    this.selectedJob = null // the chosen job, if it is not among the latest ones
+    this.selectedJob = null // stays listed even if it is not among the recent jobs
     this.isExpanded = false
     byId('more-jobs').onclick = () => {
       this.isExpanded = !this.isExpanded
@@ -23,7 +23,7 @@ export class JobList {
     }
   }
 
-  /** Mark the job with this number, or with 0 none. Return it. */
+  /** Select and return a job. 0 clears the selection. */
   async select(jobId) {
     this.selectedId = jobId
     const cached = this.cluster.state.jobs.find(job => job.id === jobId)
@@ -87,7 +87,7 @@ export class JobList {
     pause.onclick = () => runAction(pause, () => setPaused(`j${job.id}`, !job.paused).finally(() => this.select(this.selectedId)))
   }
 
-  /** Cancel a job, or retry those of its tasks that have not succeeded. The row may be old, so count them again. */
+  /** Cancel a job, or retry its unsuccessful tasks. Refetches the counts, since the row may be stale. */
   async #cancelOrRetry(id, isCancel) {
     const job = await get(`/jobs/${id}`)
     const taskCount = formatTasks(isCancel ? job.total - countFinished(job) : job.failed + job.cancelled)

@@ -1,4 +1,4 @@
-/** Connects the parts of the page: messages change the cluster, and the parts show it. */
+/** The entry point: applies feed messages to the cluster model and renders the panels. */
 
 import { showError, onActionComplete } from './actions.js'
 import { DetailPanel } from './chosen.js'
@@ -13,7 +13,7 @@ import { TaskList } from './tasks.js'
 import { Timeline } from './timeline.js'
 
 const RECONNECT_DELAY_MS = 1_000
-const RENDER_INTERVAL_MS = 400 // how often texts change at most
+const RENDER_INTERVAL_MS = 400
 
 const cluster = new Cluster()
 const details = new DetailPanel(cluster, () => navigate(jobs.selectedId ? `j${jobs.selectedId}` : ''))
@@ -26,7 +26,7 @@ const DISCONNECTED_MESSAGE = 'The connection to `raftctl dashboard` was lost. Tr
 let connectionError = ''
 let timer = 0
 
-/** Show what the address names: a task (#t17), a job (#j3), or else all tasks. */
+/** Show the view for the URL fragment: a task (#t17), a job (#j3) or the task list. */
 async function route() {
   if (!cluster.state) return
   const [, kind, digits] = /^#([tj])(\d{1,18})$/.exec(location.hash) ?? []
@@ -37,7 +37,7 @@ async function route() {
   timeline.select(jobId)
   if (!isSame) tasks.filterByJob(jobId)
   const job = await jobs.select(jobId)
-  // Otherwise the picture of a job would open again when it is closed.
+  // Do not reopen an image that the user has just closed.
   if (job?.kind === 'render-tile' && cluster.canRead(job.owner) && !(isSame && wasOpen)) await details.openImage(job)
 }
 
@@ -48,7 +48,7 @@ onActionComplete(() => {
   scheduleRender()
 })
 
-/** Show changes: the timeline at once, texts a moment later, so that they can be read. */
+/** Redraw the timeline on the next frame. Text panels are throttled so that they stay readable. */
 function scheduleRender() {
   timeline.requestDraw()
   timer ||= setTimeout(renderPanels, RENDER_INTERVAL_MS)
@@ -65,12 +65,12 @@ function renderPanels() {
   raft.render()
   elections.render()
   details.update().catch(showError)
-  // The durations of running tasks grow, and the rate falls, also without a message.
+  // Run times and the completion rate change even without new messages.
   const isChanging = cluster.attempts.running().length || cluster.now() - cluster.attempts.lastEnd() < RATE_WINDOW_MS + 1_000
   if (!document.hidden && speed() && isChanging) timer = setTimeout(renderPanels, RENDER_INTERVAL_MS)
 }
 
-/** Wait until somebody can see the page. A hidden page would collect messages for ever. */
+/** Wait until the tab is visible. A hidden tab would accumulate messages indefinitely. */
 const waitUntilVisible = () => new Promise(resolve => {
   const check = () => {
     if (document.hidden) return

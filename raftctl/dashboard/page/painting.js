@@ -1,26 +1,26 @@
-/** Draws the timeline: a lane for each slot, a bar for each attempt, and what happened to the nodes. */
+/** Canvas rendering for the timeline: a lane per slot, a bar per attempt, and node events. */
 
 import { Category, jobColour, laneKey } from './attempts.js'
 import { formatTime, formatDuration } from './words.js'
 
-const HEADER_HEIGHT = 42 // two rows of texts
-const AXIS_HEIGHT = 26 // the times
+const HEADER_HEIGHT = 42 // two rows of marker labels
+const AXIS_HEIGHT = 26
 const RIGHT_MARGIN = 12
 const LEADER_LINE = 5
-const MIN_BAR_WIDTH = 2.5 // bars with fewer pixels are added up
+const MIN_BAR_WIDTH = 2.5 // pixels; narrower bars are binned
 const FONT = '12px Inter, system-ui, sans-serif'
 const TICKS_MS = [
   1, 2, 5, 10, 20, 50, 100, 200, 500, 1e3, 2e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5, 18e5, 36e5, 108e5, 216e5, 864e5,
 ]
 
-/** Return the values of a task, then without their names and directories, then the end, where they differ. */
+/** Return progressively shorter forms of a sweep label, ending with suffixes, where values usually differ. */
 function abbreviate(label) {
   const bare = label.replace(/\S*[=/](?=\S)/g, '')
   const stem = bare.replace(/(\.[a-z]\w*)+$/, '')
   return [label, label.replace(/\S+?=/g, ''), bare, stem, ...label.includes('=') ? [] : [12, 8, 5].map(length => `…${stem.slice(-length)}`)]
 }
 
-/** Return the colours of the style sheet, for the canvas. */
+/** Read the canvas palette from the CSS custom properties. */
 export function readColours() {
   const style = getComputedStyle(document.documentElement)
   const read = name => style.getPropertyValue(`--${name}`).trim()
@@ -35,7 +35,7 @@ export function readColours() {
   }
 }
 
-/** Give a canvas the size of its place on the screen, and return what draws on it in CSS pixels. */
+/** Resize and clear a canvas, and return a context scaled to CSS pixels. */
 export function prepareCanvas(canvas, height) {
   const scale = devicePixelRatio || 1
   const width = canvas.clientWidth
@@ -52,10 +52,10 @@ export function prepareCanvas(canvas, height) {
   return context
 }
 
-/** Return the width of the names at the left. */
+/** Return the width of the left gutter, which holds the node names. */
 export const gutterWidth = () => (innerWidth < 640 ? 34 : 132)
 
-/** Return the places of all lanes, and of the groups that belong to the nodes. */
+/** Compute the vertical positions of all lanes and their per-node groups. */
 export function layOutLanes(cluster) {
   const lanes = new Map()
   for (const { name, slots } of cluster.nodes) {
@@ -85,8 +85,8 @@ export function layOutLanes(cluster) {
 
 export class TimelineRenderer {
   /**
-   * @param view which time is shown: {from, to}
-   * @param chosenJob the number of the job that is highlighted, or 0
+   * @param view the visible time range: {from, to}
+   * @param selectedJob the id of the highlighted job, or 0
    */
   constructor(canvas, cluster, view, colours, selectedJob) {
     Object.assign(this, { cluster, view, colours, selectedJob })
@@ -96,13 +96,13 @@ export class TimelineRenderer {
     this.width = Math.max(1, Math.round(canvas.clientWidth - this.left - RIGHT_MARGIN))
     this.scale = this.width / (view.to - view.from)
     this.now = cluster.now()
-    this.untitled = new Set() // the tasks whose bars have room for a title that is not known
+    this.untitled = new Set() // tasks whose bars could fit a title that has not been fetched
     this.stripes = createHatching(this.context, colours.lost)
   }
 
   x(time) { return this.left + (time - this.view.from) * this.scale }
 
-  /** Return the visible part of a time as [x, width]; the width is not positive if no part is visible. */
+  /** Clip a time range to the view and return [x, width]. The width is <= 0 if it is off-screen. */
   span(start, end) {
     const from = Math.max(this.left, this.x(start))
     return [from, Math.min(this.left + this.width, this.x(end ?? this.now)) - from]
@@ -191,7 +191,7 @@ export class TimelineRenderer {
     }
   }
 
-  /** Draw wide bars one by one. Add up the narrow ones, so that 100,000 of them need only some calls for each lane. */
+  /** Draw wide bars individually and bin narrow ones, so that 100,000 attempts need few draw calls per lane. */
   drawLane(lane) {
     const { attempts } = this.cluster
     const { from, to } = this.view
@@ -204,7 +204,7 @@ export class TimelineRenderer {
       const start = (attempts.started[row] - from) * this.scale
       const end = (attempts.endTime(row, this.now) - from) * this.scale
       if (end < 0) continue
-      // The cluster declares an attempt lost only when the lease of its node has ended. The picture shows it at once.
+      // Show the attempt as lost immediately, although the cluster waits for the node's lease to expire.
       const category = isAway && attempts.isRunning(row) ? Category.LOST : attempts.category(row)
       if (end - start < MIN_BAR_WIDTH) bins.add(start, end, category, attempts.job[row])
       else this.drawBar(lane, row, start, end, category)
@@ -221,7 +221,7 @@ export class TimelineRenderer {
     const x = this.left + Math.max(0, start)
     const width = Math.min(this.width, end) - Math.max(0, start)
     const gap = lane.height > 6 ? 1 : 0
-    const inset = category === Category.FAILED || !gap ? 0 : 2 // failed ones are taller
+    const inset = category === Category.FAILED || !gap ? 0 : 2 // failed bars are taller
     const job = this.cluster.attempts.job[row]
     context.globalAlpha = this.opacity(job)
     context.fillStyle = category === Category.LOST ? this.stripes : this.colour(category, job)
@@ -242,7 +242,7 @@ export class TimelineRenderer {
     const task = attempts.task[row]
     if (!attempts.titles.has(task)) this.untitled.add(task)
     const label = attempts.labels.get(task)
-    // A number alone would be taken for a value, so an index is in brackets.
+    // Brackets distinguish an array index from a sweep value.
     const index = attempts.index[row] < 0 ? [] : [`[${attempts.index[row]}]`]
     const labels = label ? abbreviate(label) : [attempts.title(row), ...index]
     const text = labels.find(option => this.context.measureText(option).width <= width - 10)
@@ -252,7 +252,7 @@ export class TimelineRenderer {
     this.context.fillText(text, x + 5, lane.top + lane.height / 2 + 1)
   }
 
-  /** Draw faults in the upper row of texts, elections in the lower one. A text that would cover an earlier one is left out. */
+  /** Draw fault labels in the upper row and election labels in the lower one, skipping any that overlap. */
   drawMarkers() {
     const { context, colours, layout: { bottom } } = this
     const rowEnds = [-Infinity, -Infinity]
@@ -278,7 +278,7 @@ export class TimelineRenderer {
     }
   }
 
-  /** Write the names of the nodes, and their state at the right edge of the picture. */
+  /** Draw each node's name, and its state at the end of the visible range. */
   drawNames() {
     const { context, colours, cluster, view: { to } } = this
     const leader = cluster.leaderships.findLast(tenure => tenure.start <= to && (!tenure.end || tenure.end > to))?.node
@@ -299,7 +299,7 @@ export class TimelineRenderer {
   }
 }
 
-/** Return the position of the first row that can be visible: the one before the first that starts later. */
+/** Binary-search for the first potentially visible row: the last one that starts before `from`. */
 export function findFirstVisible(attempts, rows, from) {
   let low = 0
   let high = rows.length
@@ -311,7 +311,7 @@ export function findFirstVisible(attempts, rows, from) {
   return Math.max(0, low - 1)
 }
 
-/** Bars of a lane that are narrower than a few pixels. Each pixel gets the colour of its worst outcome. */
+/** Aggregates a lane's narrow bars per pixel. Each pixel takes the colour of its worst outcome. */
 class PixelBins {
   constructor(width) {
     this.width = width
@@ -353,7 +353,7 @@ class PixelBins {
   }
 }
 
-/** Return the opacity of a pixel in one of four steps, so that equal neighbours can be drawn together. */
+/** Quantize opacity to four levels, so that runs of equal pixels can be drawn together. */
 const quantizeOpacity = coverage => (coverage ? Math.min(1, 0.25 + Math.ceil(coverage * 3) * 0.25) : 0)
 
 function createHatching(context, colour) {

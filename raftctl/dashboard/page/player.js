@@ -1,4 +1,4 @@
-/** The buttons that play a recording. They stand above the head of the page. */
+/** Playback controls for a recording, shown above the header. */
 
 import { create, setText } from './elements.js'
 import { formatTime } from './words.js'

@@ -1,28 +1,28 @@
-/** The logs of all nodes, and the buttons that break and repair nodes and their connections. */
+/** The Raft panel: each node's log tail, and buttons for fault injection and recovery. */
 
 import { runAction } from './actions.js'
 import { post } from './connection.js'
 import { create, byId, renderList, setText } from './elements.js'
 import { formatTime, formatCount, joinNames } from './words.js'
 
-const BLOCK_WIDTH = 14 // pixels from one entry to the next
-const LABEL_INTERVAL = 10 // every tenth entry has its number
-const CONTEXT_ENTRIES = 2 // entries that are shown before and after those that are not committed
-const PIN_MS = 30_000 // how long the end of such a log stays visible after the node is back
+const BLOCK_WIDTH = 14 // pixels per entry, including the gap
+const LABEL_INTERVAL = 10
+const CONTEXT_ENTRIES = 2 // shown on each side of an absent node's uncommitted entries
+const PIN_MS = 30_000 // how long that range stays visible after the node returns
 const STARTUP_MS = 5_000
-const RECENT_MS = 600_000 // earlier faults and elections do not unfold the panel
+const RECENT_MS = 600_000 // older faults and elections do not expand the panel
 
 export class RaftPanel {
-  /** @param changed called when the panel was collapsed or unfolded */
+  /** @param onToggle called when the panel is expanded or collapsed */
   constructor(cluster, onToggle) {
     this.cluster = cluster
-    this.userExpanded = null // whether the user has unfolded the panel; null if the user has not chosen
+    this.userExpanded = null // null until the user toggles the panel
     byId('raft-toggle').onclick = () => {
       this.userExpanded = byId('columns').classList.contains('collapsed')
       onToggle()
     }
-    this.indexes = [] // the entries that are shown; null is a gap
-    this.pinnedRange = { from: 0, to: 0, until: 0 } // where the log of an absent node ends
+    this.indexes = [] // the visible log indexes; null marks a gap
+    this.pinnedRange = { from: 0, to: 0, until: 0 } // the absent nodes' log tails
     byId('logs').addEventListener('pointerover', event => this.#setTooltip(event.target))
     addEventListener('resize', () => this.render())
   }
@@ -52,19 +52,19 @@ export class RaftPanel {
     renderBlocks(byId('log-numbers'), this.indexes, (block, index, column) => setText(block, isNumbered(index, column) ? formatCount(index) : ''))
   }
 
-  /** Return whether a member is away, or was recently, or whether the leader has changed. */
+  /** Return whether there is a current or recent fault, or a recent leader change. */
   #hasRecentFault() {
     const { cluster } = this
     const isRecent = time => !time || cluster.now() - time < RECENT_MS
-    // While a new cluster starts, its first leader can be replaced without any fault.
+    // Ignore leader changes during startup, which can happen without a fault.
     const changes = cluster.leaderships.slice(1).filter(tenure => tenure.start > cluster.leaderships[0].start + STARTUP_MS)
     return cluster.logs.some(log => cluster.faultState(log.node)) || cluster.absences.some(absence => isRecent(absence.end)) ||
       changes.some(tenure => isRecent(tenure.start))
   }
 
   /**
-   * Return the last entries. Meanwhile, the log of an absent node may have ended long before them. So this place is
-   * shown, too, at the left: there, the node can have entries that the others have replaced.
+   * Return the log indexes to display: the newest ones, preceded by an absent node's tail if that has scrolled out
+   * of view. It may contain entries that the other nodes have overwritten.
    */
   #selectIndexes() {
     const { logs } = this.cluster
@@ -101,13 +101,13 @@ export class RaftPanel {
     note.className = status ? 'danger' : 'muted'
   }
 
-  /** Return the term of an entry; undefined or 0 if the log has no such entry, or if its term is not known. */
+  /** Return an entry's term; undefined or 0 if the entry is missing or its term is unknown. */
   #termAt(log, index) {
     const isBeforeTail = index <= log.last_index - log.terms.length && index <= log.commit_index
     return isBeforeTail ? this.cluster.committedTerm(index) : log.terms[log.terms.length - 1 - log.last_index + index]
   }
 
-  /** Describe the entry under the pointer. */
+  /** Set the hovered entry's tooltip. */
   #setTooltip(block) {
     if (block.tagName !== 'I') return
     const log = this.cluster.logs.find(log => log.node === block.closest('tr').dataset.key)
@@ -119,14 +119,14 @@ export class RaftPanel {
 
 const range = (from, to) => Array.from({ length: Math.max(0, Math.floor(to) - from + 1) }, (_, position) => from + position)
 
-/** Show one block for each entry. */
+/** Render one block per log index. */
 function renderBlocks(parent, indexes, fill) {
   while (parent.children.length < indexes.length) parent.append(create('i'))
   while (parent.children.length > indexes.length) parent.lastChild.remove()
   indexes.forEach((index, column) => fill(parent.children[column], index, column))
 }
 
-/** Return what to offer: what repairs the cluster, or faults of the leader if all is well. */
+/** Return recovery actions or, if the cluster is healthy, faults to inject into the leader. */
 function listFaultActions(cluster) {
   const { leader, nodes, nodeActions } = cluster
   const nodesInState = state => nodes.map(node => node.name).filter(name => cluster.faultState(name) === state)

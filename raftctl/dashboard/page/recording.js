@@ -1,7 +1,7 @@
 /**
- * The source of everything that the page of a recording shows. It replaces `connection.js`, and exports the same names.
+ * The replay data source: a drop-in replacement for `connection.js`.
  *
- * The page contains the file of `raftctl record`: the messages of the server, each with its time.
+ * It reads the timestamped messages from the `raftctl record` file embedded in the document.
  */
 
 import { Category } from './attempts.js'
@@ -9,13 +9,13 @@ import { byId } from './elements.js'
 import { mountPlayer } from './player.js'
 import { readLines } from './streams.js'
 
-/** The messages, and the time in the recording. The time runs until the last message. */
+/** The recorded messages and a playback clock, which stops at the last message. */
 class Recording {
   constructor() {
-    this.lines = [] // as text: as objects, those of some hours would need too much memory
+    this.lines = [] // unparsed, because hours of parsed messages would take too much memory
     this.times = []
-    this.snapshots = [] // the positions of the messages that have everything so far
-    this.cursor = 0 // the position of the next message
+    this.snapshots = [] // indexes of snapshot messages
+    this.cursor = 0 // index of the next message
     this.speed = 1
     this.wake = () => {}
   }
@@ -26,7 +26,7 @@ class Recording {
     for await (const line of readLines(stream)) {
       const { type, now: time, state } = JSON.parse(line)
       if (type === 'everything') this.snapshots.push(this.lines.length)
-      if (state) this.start ??= time // before, the page would be empty
+      if (state) this.start ??= time // there is nothing to show before the first state
       this.lines.push(line)
       this.times.push(time)
     }
@@ -39,7 +39,7 @@ class Recording {
 
   get isPlaying() { return this.speed > 0 && this.now() < this.end }
 
-  /** Continue at another speed. 0 is a pause. */
+  /** Set the playback rate; 0 pauses. */
   play(speed) { this.#setClock(this.now(), speed) }
 
   seek(time) {
@@ -52,10 +52,10 @@ class Recording {
     this.wake()
   }
 
-  /** Return the next message if its time has come, otherwise null. */
+  /** Consume the next message if it is due, otherwise return null. */
   takeDue() { return this.times[this.cursor] <= this.now() ? JSON.parse(this.lines[this.cursor++]) : null }
 
-  /** Wait until the time of the next message, or until somebody uses the player. */
+  /** Wait until the next message is due, or the user seeks or changes speed. */
   async waitForNext() {
     const delay = (this.times[this.cursor] - this.now()) / this.speed
     const timer = this.cursor < this.times.length && this.speed ? setTimeout(() => this.wake(), delay) : 0
@@ -70,7 +70,7 @@ export const isLive = false
 export const now = () => recording.now()
 export const speed = () => (recording.isPlaying ? recording.speed : 0)
 
-/** Refuse a request: no cluster belongs to this page. */
+/** Reject all requests: a replay has no cluster. */
 export async function request() { throw new Error('This is a recording. It cannot be changed, and has no more details.') }
 export const post = request
 export const get = request
@@ -81,7 +81,7 @@ const STATES = {
   [Category.FAILED]: 'failed',
 }
 
-/** Return the tasks that match a filter. A recording knows only those that have started, and the next ones. */
+/** Filter tasks locally. A recording only contains started tasks and the head of the queue. */
 export async function findTasks({ attempts, reasons, state }, filter) {
   const started = [...attempts.latest].sort(([a], [b]) => b - a).map(([number, row]) => ({
     number, title: attempts.title(row), state: STATES[attempts.category(row)], reason: reasons.get(number),
@@ -98,13 +98,13 @@ export async function findTasks({ attempts, reasons, state }, filter) {
   return { tasks: tasks.slice(0, filter.limit), more: tasks.length > filter.limit }
 }
 
-/** Yield the messages when their time has come. */
+/** Yield messages as they become due. */
 export async function* streamMessages() {
   await recording.load()
   mountPlayer(recording)
   for (;;) {
     const message = recording.takeDue()
     if (!message) await recording.waitForNext()
-    yield message ?? { type: 'time' } // this message changes nothing, but the page shows the new time
+    yield message ?? { type: 'time' } // a no-op message that triggers a redraw
   }
 }

@@ -1,25 +1,25 @@
-/** Keeps an answer of the server up to date, without asking much more often than the cluster can answer. */
+/** Reloads a query when it is invalidated, throttled in proportion to its latency. */
 
 const MIN_DELAY_MS = 1_000
 const MAX_DELAY_MS = 20_000
-const DELAY_FACTOR = 5 // a search through a million tasks is repeated much less often than a short list
+const DELAY_FACTOR = 5 // a search over a million tasks repeats far less often than a short list
 
 export class Refresher {
   /**
-   * @param load asks and shows the answer; it gets an AbortSignal
-   * @param fail shows an error of `load`
+   * @param load fetches and renders the result; takes an AbortSignal
+   * @param onError called if `load` fails
    */
   constructor(load, onError) {
     Object.assign(this, { load, onError })
   }
 
-  /** Note that the answer may have changed. It is urgent if the user has changed it. */
+  /** Mark the result as stale. `isUrgent` bypasses the throttle, for changes made by the user. */
   invalidate(isUrgent = false) {
     this.isStale = true
     if (isUrgent || !this.controller) this.restart()
   }
 
-  /** Ask at once, and drop the answer that is on its way: the question has changed. */
+  /** Reload immediately, aborting any request in flight. */
   async restart() {
     this.controller?.abort()
     const controller = this.controller = new AbortController()

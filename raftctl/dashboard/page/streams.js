@@ -1,12 +1,12 @@
-/** Reads streams of bytes. */
+/** Async iterators over byte streams. */
 
-/** Yield the text of a stream as it arrives. */
+/** Yield decoded text as it arrives. */
 export async function* readText(stream) {
   const reader = stream.pipeThrough(new TextDecoderStream()).getReader()
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) yield chunk.value
 }
 
-/** Yield the complete lines of a stream. */
+/** Yield complete lines. */
 export async function* readLines(stream) {
   let buffer = []
   for await (const text of readText(stream)) {

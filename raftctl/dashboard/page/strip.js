@@ -1,4 +1,4 @@
-/** The strip below the timeline: the whole history, with busy slots as height, and failures and elections as marks. */
+/** The minimap below the timeline: slot utilization, failures and elections over the full history. */
 
 import { Category } from './attempts.js'
 import { gutterWidth, prepareCanvas } from './painting.js'
@@ -9,7 +9,7 @@ const BIN_WIDTH = 3
 const CACHE_TTL_MS = 1_000
 
 export class Minimap {
-  /** @param moveTo called with the time that was clicked */
+  /** @param onSeek called with the clicked time */
   constructor(canvas, cluster, view, onSeek) {
     Object.assign(this, { canvas, cluster, view })
     canvas.addEventListener('pointerdown', event => {
@@ -18,7 +18,7 @@ export class Minimap {
     })
   }
 
-  /** Return the time of the whole history, and the pixels for each millisecond. */
+  /** Return the full time range and its scale in pixels per millisecond. */
   extent() {
     const from = Math.min(this.cluster.attempts.firstStart, this.view.from)
     const to = Math.max(this.view.to, this.cluster.lastChange())
@@ -55,7 +55,7 @@ export class Minimap {
     if (left > 100) context.fillText('busy slots', 16, 20)
   }
 
-  /** Count the busy slots and the failures for each column, at most once a second: this looks at all attempts. */
+  /** Bin busy slots and failures over time. Cached, because this scans all attempts. */
   #buildHistogram(from, to, scale) {
     const { attempts } = this.cluster
     if (this.histogram?.attempts === attempts && performance.now() - this.histogram.builtAt < CACHE_TTL_MS) return this.histogram

@@ -1,4 +1,4 @@
-/** The list of tasks and the reasons of their failures. The cluster filters them. */
+/** The task list and its failure groups. Filtering happens in the cluster. */
 
 import { runAction, cancel, askConfirmation, retry } from './actions.js'
 import { findTasks, get, isLive } from './connection.js'
@@ -8,7 +8,7 @@ import { formatCount, formatDuration, joinNames, formatTasks } from './words.js'
 
 const INITIAL_LIMIT = 25
 const COLLAPSED_REASONS = 3
-const MAX_TITLE_CHARS = 24 // characters
+const MAX_TITLE_CHARS = 24
 const DEBOUNCE_MS = 200
 const STATE_ICONS = { failed: '✕', running: '▸', waiting: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
 const BULK_ACTIONS = { failed: 'Retry', running: 'Cancel', pending: 'Cancel' }
@@ -17,7 +17,7 @@ export class TaskList {
   constructor(cluster) {
     Object.assign(this, { cluster, job: 0, limit: INITIAL_LIMIT, result: null, failures: null, error: '' })
     this.refresher = new Refresher(signal => this.#load(signal), error => this.#setResult(null, error.message))
-    // Grouping failures can take seconds on a busy cluster. The list must not wait for that.
+    // Grouping failures can take seconds on a busy cluster, so it refreshes independently of the list.
     this.reasonsRefresher = new Refresher(signal => this.#loadReasons(signal), error => {
       this.failures = { error: ` The reasons of failures are missing: ${error.message}` }
       this.render()
@@ -41,13 +41,13 @@ export class TaskList {
     byId('bulk-action').onclick = () => runAction(byId('bulk-action'), () => this.#runBulkAction())
   }
 
-  /** List only the tasks of the job with this number; 0 for all. */
+  /** List only one job's tasks. 0 clears the filter. */
   filterByJob(jobId) {
     this.job = jobId
     this.#search()
   }
 
-  /** Note that the cluster has changed. See `Refresher.expire`. */
+  /** Mark the list as stale. See `Refresher.invalidate`. */
   invalidate(isUrgent) {
     if (!this.cluster.state) return
     this.refresher.invalidate(isUrgent)
@@ -82,7 +82,7 @@ export class TaskList {
   async #loadReasons(signal) {
     const filter = this.#readFilter()
     const { failed } = this.cluster.state
-    const key = JSON.stringify([filter, failed]) // the groups change only with these
+    const key = JSON.stringify([filter, failed]) // the groups depend only on these
     if (!isLive || !failed || !['', 'failed'].includes(filter.state)) this.failures = null
     else if (this.failures?.key !== key) this.failures = { key, filter: JSON.stringify(filter), ...await get('/failures', filter, signal) }
     this.render()
@@ -136,7 +136,7 @@ export class TaskList {
       : `${STATE_ICONS[state]} ${reason && state === 'failed' ? reason : `${task.paused ? 'paused' : state}${task.note ? ` ${task.note}` : ''}${reason ? `: ${reason}` : ''}`}`
     const texts = [
       `t${task.number}`,
-      // A long command line is cut off, so its values come first.
+      // Put sweep values first, because long command lines are truncated.
       task.label && task.title.length > MAX_TITLE_CHARS && !task.title.startsWith(`${task.label}: `)
         ? `${task.label} · ${task.title.replace(` ${task.label}`, '')}` : task.title,
       `${status}${task.attempt > 1 ? `, attempt ${task.attempt}` : ''}${task.retried ? ` (retried as ${task.retried})` : ''}`,
@@ -151,7 +151,7 @@ export class TaskList {
     })
   }
 
-  /** Cancel or retry all tasks that match the filter, also those below the last row. */
+  /** Cancel or retry all matching tasks, including those beyond the loaded rows. */
   async #runBulkAction() {
     const { filter } = this.result
     const verb = BULK_ACTIONS[filter.state]

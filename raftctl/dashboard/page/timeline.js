@@ -1,4 +1,4 @@
-/** The timeline: which time it shows, and how people move it. `painting.js` draws it. */
+/** The timeline's viewport and input handling. `renderer.js` draws it. */
 
 import { Category } from './attempts.js'
 import { get, isLive, speed } from './connection.js'
@@ -17,7 +17,7 @@ const TITLE_BATCH_SIZE = 200
 const RETRY_DELAY_MS = 5_000
 
 export class Timeline {
-  /** @param openNode called with the name of a node that was clicked */
+  /** @param openNode called with the clicked node's name */
   constructor(cluster, openNode) {
     Object.assign(this, { cluster, openNode })
     this.canvas = byId('timeline')
@@ -30,7 +30,7 @@ export class Timeline {
     this.#bindEvents()
   }
 
-  /** Draw the picture before the screen is shown the next time. */
+  /** Schedule a redraw for the next animation frame. */
   requestDraw() {
     if (this.frame || document.hidden) return
     this.frame = requestAnimationFrame(() => {
@@ -46,33 +46,33 @@ export class Timeline {
     this.renderer.draw()
     this.minimap.draw(this.colours)
     this.#fetchTitles([...this.renderer.untitled].slice(0, TITLE_BATCH_SIZE))
-    // While something runs, draw again when the picture has moved by half a pixel.
+    // While there is activity, redraw each time the view advances by half a pixel.
     if (this.isLive && speed() && this.#isMoving()) {
       this.timer = setTimeout(() => this.requestDraw(), Math.max(40, 0.5 / this.renderer.scale / speed()))
     }
   }
 
-  /** Ask for the titles and values of older tasks: the messages have only those of the latest ones. */
+  /** Fetch titles and sweep values for older tasks. The feed only carries recent ones. */
   async #fetchTitles(taskIds) {
     if (!isLive || this.isFetching || !taskIds.length) return
     this.isFetching = true
     const { titles, labels } = this.cluster.attempts
     try {
       const { tasks } = await get('/tasks', { ids: taskIds.map(id => `t${id}`), limit: taskIds.length })
-      for (const id of taskIds) if (!titles.has(id)) titles.set(id, null) // it may have been deleted
+      for (const id of taskIds) if (!titles.has(id)) titles.set(id, null) // the task may have been deleted
       for (const { number: id, title, label } of tasks) {
         titles.set(id, title)
         labels.set(id, label)
       }
     } catch {
-      // The bars keep their indexes meanwhile, and the head of the page says that the cluster does not answer.
+      // Bars keep their index labels, and the header already reports the outage.
       await new Promise(resolve => setTimeout(resolve, RETRY_DELAY_MS))
     }
     this.isFetching = false
     this.requestDraw()
   }
 
-  /** Update the text for screen readers, and which buttons can be used. */
+  /** Update the button states and the screen reader label. */
   updateControls() {
     const { attempts } = this.cluster
     const { from, to } = this.view
@@ -86,7 +86,7 @@ export class Timeline {
     return this.cluster.attempts.running().length > 0 || this.cluster.now() - this.cluster.lastChange() < SETTLE_MS
   }
 
-  /** Begin with the first task, and end at the present. If nothing runs, stay at what happened last. */
+  /** Fit the view from the first recent task to now or, if the cluster is idle, to the last activity. */
   #updateLiveRange() {
     const now = this.cluster.now()
     const last = this.#isMoving() ? now : this.cluster.lastChange() || now
@@ -96,7 +96,7 @@ export class Timeline {
     this.view.to = this.view.from + span
   }
 
-  /** Return when the first task that ran after a time began, or an earlier fault. Without tasks, return the time. */
+  /** Return the earliest start of any attempt or fault active after `time`; `time` itself if there are no attempts. */
   #findFirstActivity(time) {
     const { attempts, absences } = this.cluster
     const starts = [...attempts.lanes.values()].flatMap(rows => {
@@ -121,7 +121,7 @@ export class Timeline {
 
   pan(ms) { this.setRange(this.view.from + ms, this.view.to + ms) }
 
-  /** Show `factor` times as much time. The given time keeps its place; "Live" stays live. */
+  /** Scale the visible span by `factor` around `time`. Zooming at the right edge preserves live mode. */
   zoom(factor, time = this.isLive ? this.view.to : (this.view.from + this.view.to) / 2) {
     const { from, to } = this.view
     this.setRange(time - (time - from) * factor, time + (to - time) * factor, this.isLive && time === to)
@@ -142,7 +142,7 @@ export class Timeline {
     this.requestDraw()
   }
 
-  /** Show the first failure after the middle of the picture; after the last one, begin again. */
+  /** Centre the next failure, wrapping around after the last one. */
   showNextFailure() {
     const { attempts } = this.cluster
     const times = attempts.failures.map(row => attempts.ended[row]).sort((a, b) => a - b)
@@ -151,7 +151,7 @@ export class Timeline {
     if (next !== undefined) this.centre(next)
   }
 
-  /** Highlight the job with this number, or with 0 none. Go to it if it has ended before the time that is shown. */
+  /** Highlight a job (0 for none), and scroll to it if it finished before the visible range. */
   select(job) {
     const { attempts } = this.cluster
     let [from, to] = [Infinity, 0]
@@ -192,7 +192,7 @@ export class Timeline {
     })
   }
 
-  /** Zoom with Ctrl, which is also what a pinch on a touchpad sends. The plain wheel scrolls the page. */
+  /** Ctrl+wheel zooms, as does a touchpad pinch, which sends the same event. Vertical scrolling is left alone. */
   #onWheel(event) {
     if (event.ctrlKey || event.metaKey) {
       event.preventDefault()
@@ -247,7 +247,7 @@ export class Timeline {
     return [...(this.renderer?.layout.groups ?? [])].find(isHit)?.[0]
   }
 
-  /** Return the attempt under the pointer, or the nearest within some pixels; a failed one first. */
+  /** Return the attempt under or near the pointer, preferring failed ones. */
   #rowAt(event) {
     const lane = this.renderer?.layout.lanes.find(({ top, height }) => event.offsetY >= top && event.offsetY < top + height)
     if (!lane || event.offsetX < gutterWidth()) return null

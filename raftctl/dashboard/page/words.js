@@ -1,11 +1,11 @@
-/** How the page writes numbers, times and lists. */
+/** Formatting for numbers, times and lists. */
 
 const clockFormat = new Intl.DateTimeFormat('en-GB', { timeStyle: 'medium' })
 
-/** Return a time of day: 05:52:40. */
+/** Format a time of day: 05:52:40. */
 export const formatTime = time => clockFormat.format(time)
 
-/** Return a duration in the largest fitting unit: 861 ms, 1.7 s, 13 s, 4 min. */
+/** Format a duration in the largest suitable unit: 861 ms, 1.7 s, 13 s, 4 min. */
 export function formatDuration(ms) {
   if (ms < 950) return `${Math.max(0, Math.round(ms))} ms`
   if (ms < 9_950) return `${(ms / 1_000).toFixed(1)} s`
@@ -14,17 +14,17 @@ export function formatDuration(ms) {
   return `${(ms / 3_600_000).toFixed(1)} h`
 }
 
-/** Return a number with separators: 12,000. */
+/** Format a number with thousands separators: 12,000. */
 export const formatCount = number => number.toLocaleString('en')
 
-/** Return a number of tasks: 1 task, 12,000 tasks. */
+/** Format a task count: 1 task, 12,000 tasks. */
 export const formatTasks = number => `${formatCount(number)} task${number === 1 ? '' : 's'}`
 
-/** Return a date with its time: 26 Dec 2026, 05:52:40. */
+/** Format a date and time: 26 Dec 2026, 05:52:40. */
 export const formatDate = time => new Date(time).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
 
-/** Return names as a list: n1, n2 and n3. */
+/** Join names: n1, n2 and n3. */
 export const joinNames = names => (names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`)
 
-/** Return the verb for these names: n1 is, n1 and n2 are. */
+/** Join names and append the matching verb: n1 is, n1 and n2 are. */
 export const joinWithVerb = names => `${joinNames(names)} ${names.length > 1 ? 'are' : 'is'}`
