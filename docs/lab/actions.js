@@ -1,6 +1,6 @@
 /** Draws the buttons for the chosen node or message. `run` sends a command to the engine. */
 
-import { create, byId, renderList, setText } from './dashboard/elements.js'
+import { byId, create, renderList, setText } from './dashboard/dom.js'
 import { isCut, nameOf } from './stage.js'
 
 const NODE_IDS = [1, 2, 3, 4, 5, 6, 7]

@@ -1,6 +1,6 @@
 /** Draws the lesson's texts, the switches of the rules, and the safety properties. */
 
-import { create, byId, renderList, setText } from './dashboard/elements.js'
+import { byId, create, renderList, setText } from './dashboard/dom.js'
 
 /** Show a text until the next click or step. */
 export function notify(text) {

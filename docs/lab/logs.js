@@ -1,6 +1,6 @@
 /** Draws one row for each node: its log, the leader's indexes for it, and the tables that its entries give. */
 
-import { create, byId } from './dashboard/elements.js'
+import { byId, create } from './dashboard/dom.js'
 
 const MIN_COLUMNS = 4
 const WIDE_COLUMNS = 7 // longer logs have room only for the terms

@@ -1,7 +1,7 @@
 /** Sends the student's clicks and keys to the engine, and draws its answers (see shapes.py). */
 
 import { drawMessageActions, drawNodeActions } from './actions.js'
-import { byId, setText } from './dashboard/elements.js'
+import { byId, setText } from './dashboard/dom.js'
 import { drawLesson, drawProperties, drawRules, listLessons, notify } from './lesson.js'
 import { drawLogs, newestLeader } from './logs.js'
 import { loadLab } from './python.js'

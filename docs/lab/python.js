@@ -1,6 +1,6 @@
 /** Loads Python and the lab's engine, and shows the progress. */
 
-import { byId, setText } from './dashboard/elements.js'
+import { byId, setText } from './dashboard/dom.js'
 
 async function get(path) {
   const response = await fetch(path)

@@ -1,6 +1,6 @@
 /** Draws the nodes on a ring, their links, and the messages. Places are percentages of the stage. */
 
-import { create, byId, renderList, setText } from './dashboard/elements.js'
+import { byId, create, renderList, setText } from './dashboard/dom.js'
 import { classes, termColour } from './logs.js'
 
 const SHORT_NAMES = { RequestVote: 'Vote?', AppendEntries: 'Append', InstallSnapshot: 'Snapshot' }

@@ -142,7 +142,7 @@ def read_page_files() -> dict[str, bytes]:
     """Return the lab's static assets, including those shared with the dashboard."""
     assets = (path for path in (ROOT / "docs" / "lab").glob("*") if path.suffix in (".html", ".css", ".js"))
     files = {path.name: path.read_bytes() for path in assets}
-    files["dashboard/elements.js"] = (DASHBOARD / "elements.js").read_bytes()
+    files["dashboard/dom.js"] = (DASHBOARD / "dom.js").read_bytes()
     # The palette is the stylesheet's first block.
     files["dashboard/colours.css"] = (DASHBOARD / "style.css").read_bytes().partition(b"\n\n")[0]
     return files

@@ -427,14 +427,14 @@ def test_the_sentence_about_the_nodes(
     nodes = [{"name": name, "role": "voter", "health": health.get(name, "up")} for name in ("n1", "n2", "n3")]
     known = {"leader": leader, "nodes": nodes, "absences": [], "isWorking": True}
     assert (
-        page.run(f"import('/page/elections.js').then(one => one.summarizeHealth({json.dumps(known)}))")
+        page.run(f"import('/page/raft-history.js').then(one => one.summarizeHealth({json.dumps(known)}))")
         == expected
     )
 
 
 def test_a_removed_node_has_no_details(page: Page) -> None:
     """The timeline still has its name, next to its attempts."""
-    opened = "import('/page/chosen.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"
+    opened = "import('/page/details.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"
     assert page.run(f"{opened}.catch(error => error.message)") == "n9 does not belong to the cluster any more"
 
 
@@ -475,7 +475,7 @@ def test_what_the_timeline_shows_about_an_election(
     page: Page, events: tuple[dict[str, Any], ...], expected: list[str], without_leader: list[int]
 ) -> None:
     shown = page.run(
-        "import('/page/elections.js').then(raft => {"
+        "import('/page/raft-history.js').then(raft => {"
         f"const events = {json.dumps(events)};"
         "const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])];"
         "const leads = raft.findLeaderships(events, absences);"

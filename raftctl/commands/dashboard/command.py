@@ -16,7 +16,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.dashboard.page_server import OpenOption, PortOption, require_web_extra, serve_app
+from raftctl.commands.dashboard.http_server import OpenOption, PortOption, require_web_extra, serve_app
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
 

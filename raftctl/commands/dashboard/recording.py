@@ -17,7 +17,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import capture_signals
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.dashboard.page_server import OpenOption, PortOption, require_web_extra, serve_app
+from raftctl.commands.dashboard.http_server import OpenOption, PortOption, require_web_extra, serve_app
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.standalone import build_replay_html

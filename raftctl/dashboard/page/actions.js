@@ -1,8 +1,8 @@
 /** Button actions, with confirmation dialogs and result notices. */
 
 import { post } from './connection.js'
-import { byId, createLink, setText } from './elements.js'
-import { formatCount, formatTasks } from './words.js'
+import { byId, createLink, setText } from './dom.js'
+import { formatCount, formatTasks } from './format.js'
 
 const NOTICE_MS = 10_000
 const SLOW_MS = 1_000

@@ -2,7 +2,7 @@
 
 import { AttemptTable } from './attempts.js'
 import { isLive, now } from './connection.js'
-import { findPartitions, findDowntimes, findLeaderGaps, findLeaderships, buildMarkers } from './elections.js'
+import { buildMarkers, findDowntimes, findLeaderGaps, findLeaderships, findPartitions } from './raft-history.js'
 
 export class Cluster {
   constructor() {

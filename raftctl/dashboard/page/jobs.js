@@ -1,10 +1,10 @@
 /** The list of recent jobs. */
 
-import { runAction, cancel, askConfirmation, retry, setPaused } from './actions.js'
+import { askConfirmation, cancel, retry, runAction, setPaused } from './actions.js'
 import { jobColour } from './attempts.js'
 import { get, isLive } from './connection.js'
-import { createRow, create, byId, navigate, renderList, renderMoreButton, setText } from './elements.js'
-import { formatCount, formatDuration, formatTasks } from './words.js'
+import { byId, create, createRow, navigate, renderList, renderMoreButton, setText } from './dom.js'
+import { formatCount, formatDuration, formatTasks } from './format.js'
 
 const MIN_ROWS = 3 // finished jobs only pad the collapsed list to this length
 const MAX_UNFINISHED = 6

@@ -1,14 +1,14 @@
 /** The entry point: applies feed messages to the cluster model and renders the panels. */
 
-import { showError, onActionComplete } from './actions.js'
-import { DetailPanel } from './chosen.js'
+import { onActionComplete, showError } from './actions.js'
 import { Cluster } from './cluster.js'
-import { get, isLive, streamMessages, speed } from './connection.js'
-import { ElectionPanel } from './election.js'
-import { byId, navigate, setText } from './elements.js'
-import { RATE_WINDOW_MS, renderHeader } from './head.js'
+import { get, isLive, speed, streamMessages } from './connection.js'
+import { DetailPanel } from './details.js'
+import { byId, navigate, setText } from './dom.js'
+import { ElectionPanel } from './election-panel.js'
+import { RATE_WINDOW_MS, renderHeader } from './header.js'
 import { JobList } from './jobs.js'
-import { RaftPanel } from './raft.js'
+import { RaftPanel } from './raft-panel.js'
 import { TaskList } from './tasks.js'
 import { Timeline } from './timeline.js'
 

@@ -1,7 +1,7 @@
 /** Playback controls for a recording, shown above the header. */
 
-import { create, setText } from './elements.js'
-import { formatTime } from './words.js'
+import { create, setText } from './dom.js'
+import { formatTime } from './format.js'
 
 const SPEEDS = [1, 5, 20, 100]
 const UPDATE_MS = 200

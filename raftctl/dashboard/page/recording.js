@@ -5,7 +5,7 @@
  */
 
 import { Category } from './attempts.js'
-import { byId } from './elements.js'
+import { byId } from './dom.js'
 import { mountPlayer } from './player.js'
 import { readLines } from './streams.js'
 

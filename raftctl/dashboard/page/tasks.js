@@ -1,10 +1,10 @@
 /** The task list and its failure groups. Filtering happens in the cluster. */
 
-import { runAction, cancel, askConfirmation, retry } from './actions.js'
+import { askConfirmation, cancel, retry, runAction } from './actions.js'
 import { findTasks, get, isLive } from './connection.js'
-import { createRow, create, byId, navigate, renderList, renderMoreButton, setText } from './elements.js'
+import { byId, create, createRow, navigate, renderList, renderMoreButton, setText } from './dom.js'
+import { formatCount, formatDuration, formatTasks, joinNames } from './format.js'
 import { Refresher } from './refresher.js'
-import { formatCount, formatDuration, joinNames, formatTasks } from './words.js'
 
 const INITIAL_LIMIT = 25
 const COLLAPSED_REASONS = 3

@@ -2,10 +2,10 @@
 
 import { Category } from './attempts.js'
 import { get, isLive, speed } from './connection.js'
-import { byId, navigate, setText } from './elements.js'
-import { TimelineRenderer, findFirstVisible, gutterWidth, readColours } from './painting.js'
-import { Minimap } from './strip.js'
-import { formatTime, formatDuration } from './words.js'
+import { byId, navigate, setText } from './dom.js'
+import { formatDuration, formatTime } from './format.js'
+import { Minimap } from './minimap.js'
+import { TimelineRenderer, findFirstVisible, gutterWidth, readColours } from './renderer.js'
 
 const MIN_SPAN_MS = 20
 const INITIAL_SPAN_MS = 60_000

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from raftctl.commands.dashboard import page_server
+from raftctl.commands.dashboard import http_server
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
@@ -15,7 +15,7 @@ from tests.raftctl.harness.shell import Shell
 def test_without_the_packages_the_command_says_what_to_install(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(page_server, "PACKAGES", ("starlette", "not-installed"))
+    monkeypatch.setattr(http_server, "PACKAGES", ("starlette", "not-installed"))
     ran = shell("dashboard")
     assert ran.code == ExitCode.ERROR
     assert "pip install '.[web]'" in ran.err

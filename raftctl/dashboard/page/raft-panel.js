@@ -2,8 +2,8 @@
 
 import { runAction } from './actions.js'
 import { post } from './connection.js'
-import { create, byId, renderList, setText } from './elements.js'
-import { formatTime, formatCount, joinNames } from './words.js'
+import { byId, create, renderList, setText } from './dom.js'
+import { formatCount, formatTime, joinNames } from './format.js'
 
 const BLOCK_WIDTH = 14 // pixels per entry, including the gap
 const LABEL_INTERVAL = 10

@@ -1,8 +1,8 @@
 /** The dashboard header: a health headline and task counts. */
 
-import { summarizeHealth } from './elections.js'
-import { create, byId, renderList, setText } from './elements.js'
-import { formatCount, formatDuration } from './words.js'
+import { byId, create, renderList, setText } from './dom.js'
+import { formatCount, formatDuration } from './format.js'
+import { summarizeHealth } from './raft-history.js'
 
 /** The sliding window for the task completion rate. */
 export const RATE_WINDOW_MS = 10_000

@@ -1,7 +1,7 @@
 /** Step-by-step diagrams of recent elections. The server computes the steps. */
 
-import { create, byId, setText } from './elements.js'
-import { formatTime, formatDuration } from './words.js'
+import { byId, create, setText } from './dom.js'
+import { formatDuration, formatTime } from './format.js'
 
 const STEP_INTERVAL_MS = 1_800 // for "Play slowly"
 const MIN_STEP_WIDTH = 60 // pixels; steps that do not fit scroll out of view

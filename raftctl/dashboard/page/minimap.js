@@ -1,7 +1,7 @@
 /** The minimap below the timeline: slot utilization, failures and elections over the full history. */
 
 import { Category } from './attempts.js'
-import { gutterWidth, prepareCanvas } from './painting.js'
+import { gutterWidth, prepareCanvas } from './renderer.js'
 
 const HEIGHT = 40
 const BASELINE = 34

@@ -1,10 +1,10 @@
 /** The detail panel for a task, node or rendered image. It replaces the task list while open. */
 
-import { runAction, cancel, retry } from './actions.js'
-import { post, get, isLive, request, streamText } from './connection.js'
-import { create, byId, navigate, createLink, setText } from './elements.js'
+import { cancel, retry, runAction } from './actions.js'
+import { get, isLive, post, request, streamText } from './connection.js'
+import { byId, create, createLink, navigate, setText } from './dom.js'
+import { formatCount, formatDate, formatDuration } from './format.js'
 import { Refresher } from './refresher.js'
-import { formatCount, formatDate, formatDuration } from './words.js'
 
 const IMAGE_SIGNATURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: 'image/gif' }
 const MAX_OUTPUT_CHARS = 100_000

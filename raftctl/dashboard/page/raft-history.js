@@ -1,6 +1,6 @@
 /** Derives leaderships, downtimes, partitions and timeline markers from Raft events. */
 
-import { joinWithVerb, joinNames } from './words.js'
+import { joinNames, joinWithVerb } from './format.js'
 
 const STEP_DOWN_EVENTS = new Set(['heard_later_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
 const MERGE_WINDOW_MS = 1_000

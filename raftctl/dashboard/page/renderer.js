@@ -1,7 +1,7 @@
 /** Canvas rendering for the timeline: a lane per slot, a bar per attempt, and node events. */
 
 import { Category, jobColour, laneKey } from './attempts.js'
-import { formatTime, formatDuration } from './words.js'
+import { formatDuration, formatTime } from './format.js'
 
 const HEADER_HEIGHT = 42 // two rows of marker labels
 const AXIS_HEIGHT = 26
