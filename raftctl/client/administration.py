@@ -48,9 +48,7 @@ class Administration:
         source = leader or max(results.infos.values(), key=lambda info: info.last_applied, default=None)
         if source is None:
             raise diagnosis.unreachable_error(self._router)
-        response = await self._call_node(
-            source.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s
-        )
+        response = await self._call(source.name, lambda s: s.admin.Members, admin.MembersRequest(), limit_s)
         return wire.decode_membership(response, source.name, leads=leader is not None)
 
     async def add_member(
@@ -169,7 +167,7 @@ class Administration:
         """
         limit_s, request = self._sender.resolve_timeout(timeout_s), admin.NodeInfoRequest()
         try:
-            address, worker = await self._resolve_address(node, limit_s), ""
+            address, worker = await self._resolve(node, limit_s), ""
         except errors.NodeNotFound:
             address, worker = self._router.nodes.best, node
         response = await self._router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
@@ -220,13 +218,13 @@ class Administration:
             only_terms: omit entry contents, which is much cheaper for the node.
         """
         request = admin.ReadLogRequest(entry_count=entry_count, only_terms=only_terms)
-        response = await self._call_node(node, lambda s: s.admin.ReadLog, request, timeout_s)
+        response = await self._call(node, lambda s: s.admin.ReadLog, request, timeout_s)
         return wire.NODE_LOG.from_message(response)
 
     async def take_snapshot(self, node: str, *, timeout_s: float | None = None) -> n.SnapshotTaken:
         """Make a node snapshot its state and compact its log. Return the snapshot's metadata."""
         request = admin.TakeSnapshotRequest()
-        response = await self._call_node(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
+        response = await self._call(node, lambda s: s.admin.TakeSnapshot, request, timeout_s)
         name = self._router.nodes.name_of(node) if ":" in node else node
         return n.SnapshotTaken(name, response.index, response.term, response.size_bytes, response.first_index)
 
@@ -302,9 +300,8 @@ class Administration:
             NodeNotFound: no node has this name.
             Rejected: the node's lease has not expired.
         """
-        await self._sender.call_once(
-            lambda s: s.admin.DeclareDead, admin.DeclareDeadRequest(node=node), timeout_s
-        )
+        request = admin.DeclareDeadRequest(node=node)
+        await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout_s)
 
     async def forget_node(self, node: str, *, force: bool = False, timeout_s: float | None = None) -> None:
         """Delete the record of a lost node that is not a member.
@@ -317,15 +314,13 @@ class Administration:
             NodeNotFound: no node has this name.
             Rejected: the node is up, or is a member.
         """
-        await self._sender.call_once(
-            lambda s: s.admin.ForgetNode, admin.ForgetNodeRequest(node=node, force=force), timeout_s
-        )
+        request = admin.ForgetNodeRequest(node=node, force=force)
+        await self._sender.call_once(lambda s: s.admin.ForgetNode, request, timeout_s)
 
     async def settings(self, *, timeout_s: float | None = None) -> tuple[n.Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
-        response = await self._sender.call_once(
-            lambda s: s.admin.GetSettings, admin.GetSettingsRequest(), timeout_s
-        )
+        request = admin.GetSettingsRequest()
+        response = await self._sender.call_once(lambda s: s.admin.GetSettings, request, timeout_s)
         return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def set_settings(
@@ -386,24 +381,21 @@ class Administration:
 
     async def invitations(self, *, timeout_s: float | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""
-        response = await self._sender.call_once(
-            lambda s: s.admin.GetInvitations, admin.GetInvitationsRequest(), timeout_s
-        )
+        request = admin.GetInvitationsRequest()
+        response = await self._sender.call_once(lambda s: s.admin.GetInvitations, request, timeout_s)
         return tuple(
             n.Invitation(row.name, row.role, row.left_ms or None, row.state, tuple(row.workers))
             for row in response.invitations
         )
 
-    async def _call_node(
+    async def _call(
         self, node: str, method: UnaryRpc[Req, Res], request: Req, timeout_s: float | None
     ) -> Res:
         """Send an RPC to one node, without retries."""
         limit_s = self._sender.resolve_timeout(timeout_s)
-        return await self._router.call_node(
-            await self._resolve_address(node, limit_s), method, request, limit_s
-        )
+        return await self._router.call_node(await self._resolve(node, limit_s), method, request, limit_s)
 
-    async def _resolve_address(self, node: str, timeout_s: float) -> str:
+    async def _resolve(self, node: str, timeout_s: float) -> str:
         if ":" in node:
             return node
         if self._router.nodes.address_of(node) is None:

@@ -128,17 +128,8 @@ RULES: dict[str, tuple[str, str, str]] = {
 STEP_DOWN_EVENTS = frozenset({"heard_later_term", "no_quorum", "disk_stalled", "not_a_voter"})
 LOSS_EVENTS = frozenset({"peer_ended", "transfer_started", "pre_voted", "asks_for_votes"}) | STEP_DOWN_EVENTS
 """Events that indicate leader loss."""
-VOTE_EVENTS = frozenset(
-    {
-        "asks_for_pre_votes",
-        "pre_voted",
-        "refused_pre_vote",
-        "asks_for_votes",
-        "voted",
-        "refused_vote",
-        "not_elected",
-    }
-)
+PRE_VOTE_EVENTS = frozenset({"asks_for_pre_votes", "pre_voted", "refused_pre_vote"})
+VOTE_EVENTS = PRE_VOTE_EVENTS | {"asks_for_votes", "voted", "refused_vote", "not_elected"}
 TRAILING_EVENTS = frozenset({"voted", "refused_vote", "leads", "follows", "term_began"})
 """Events that can belong to an election even after it has been won."""
 PLURAL_FORMS = re.compile(r"\[(.*?)\|(.*?)\]")

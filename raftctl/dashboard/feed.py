@@ -111,11 +111,11 @@ class Feed:
 
     def _start(self) -> None:
         self._reset()
-        sources = {
-            "tasks": self._follow_tasks, "elections": self._follow_raft, "state": self._poll_state, "logs": self._poll_logs,
-        }  # fmt: skip
         self._collectors = [
-            asyncio.create_task(self._supervise(name, collect)) for name, collect in sources.items()
+            asyncio.create_task(self._supervise("tasks", self._follow_tasks)),
+            asyncio.create_task(self._supervise("elections", self._follow_raft)),
+            asyncio.create_task(self._supervise("state", self._poll_state)),
+            asyncio.create_task(self._supervise("logs", self._poll_logs)),
         ]
 
     async def stop(self) -> None:
@@ -183,9 +183,8 @@ class Feed:
                     for key in list(self._raft_events)[:-MAX_RAFT_EVENTS]:
                         del self._raft_events[key]
                     self._elections = find_elections(self._sort_events())[-MAX_ELECTIONS:]
-                    self._broadcast(
-                        {"type": "raft", "events": list(events.values()), "elections": self._elections}
-                    )
+                    message = {"type": "raft", "events": list(events.values()), "elections": self._elections}
+                    self._broadcast(message)
                     self._poll_soon.set()
 
     def _sort_events(self) -> list[RaftEvent]:
@@ -246,38 +245,36 @@ class Feed:
             return
         rows, self._changed_rows = list(self._changed_rows.values()), {}
         task_ids = {row[0] for row in rows}
-        self._broadcast(
-            {
-                "type": "attempts",
-                "texts": self._attempts.take_new_strings(),
-                "rows": rows,
-                "titles": {id_: self._titles[id_] for id_ in task_ids & self._titles.keys()},
-                "labels": {id_: self._labels[id_] for id_ in task_ids & self._labels.keys()},
-                "reasons": {id_: self._reasons[id_] for id_ in task_ids & self._reasons.keys()},
-            }
-        )
+        message = {
+            "type": "attempts",
+            "texts": self._attempts.take_new_strings(),
+            "rows": rows,
+            "titles": {id_: self._titles[id_] for id_ in task_ids & self._titles.keys()},
+            "labels": {id_: self._labels[id_] for id_ in task_ids & self._labels.keys()},
+            "reasons": {id_: self._reasons[id_] for id_ in task_ids & self._reasons.keys()},
+        }
+        self._broadcast(message)
 
     def _encode_snapshot(self) -> bytes:
         """Encode the full state. Pending rows must be flushed first."""
         self._attempts.take_new_strings()
-        return _encode(
-            {
-                **self._metadata,
-                "columns": COLUMNS,
-                "outcomes": OUTCOME_NAMES,
-                "texts": self._attempts.texts,
-                "attempts": self._attempts.to_columns(),
-                "titles": self._titles,
-                "labels": self._labels,
-                "reasons": self._reasons,
-                "raft": self._sort_events(),
-                "elections": self._elections,
-                "logs": list(self._logs.values()),
-                "problem": self._first_error,
-                "state": self._state,
-                "type": "everything",
-            }
-        )
+        snapshot = {
+            **self._metadata,
+            "columns": COLUMNS,
+            "outcomes": OUTCOME_NAMES,
+            "texts": self._attempts.texts,
+            "attempts": self._attempts.to_columns(),
+            "titles": self._titles,
+            "labels": self._labels,
+            "reasons": self._reasons,
+            "raft": self._sort_events(),
+            "elections": self._elections,
+            "logs": list(self._logs.values()),
+            "problem": self._first_error,
+            "state": self._state,
+            "type": "everything",
+        }
+        return _encode(snapshot)
 
     def _broadcast(self, message: Data) -> None:
         line = _encode(message)

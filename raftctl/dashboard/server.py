@@ -93,9 +93,8 @@ class Dashboard:
             Route("/nodes/{name}/{action}", self._change_node, methods=["POST"]),
         ]
         on_error = partial(_handle_error, self._qualify)
-        return AccessMiddleware(
-            Starlette(routes=routes, exception_handlers={RaftdError: on_error}), port, token, url
-        )
+        app = Starlette(routes=routes, exception_handlers={RaftdError: on_error})
+        return AccessMiddleware(app, port, token, url)
 
     async def _stream_messages(self, _: Request) -> Response:
         return StreamingResponse(self.feed.messages(), media_type="application/x-ndjson")
@@ -105,14 +104,12 @@ class Dashboard:
         task = await self._client.task(request.path_params["id"])
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
-        return JSONResponse(
-            {
-                **data.dump_task(task),
-                "waits": explanation and self._qualify(explanation.summary),
-                "command": shlex.join(argv),
-                "resources": task.needs and resources.format_requests(task.needs),
-            }
-        )
+        details = {
+            "waits": explanation and self._qualify(explanation.summary),
+            "command": shlex.join(argv),
+            "resources": task.needs and resources.format_requests(task.needs),
+        }
+        return JSONResponse(data.dump_task(task) | details)
 
     async def _get_job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
@@ -175,16 +172,11 @@ class Dashboard:
             raise InvalidRequest(f"only {len(retries):,} were submitted again: {errors[0].message}")
         if errors:
             raise errors[0]
-        return JSONResponse(
-            [
-                {
-                    "id": target.job_id or target.task_id,
-                    "revived": len(target.revived),
-                    "note": self._qualify(target.note),
-                }
-                for target in retries
-            ]
-        )
+        rows = [
+            {"id": r.job_id or r.task_id, "revived": len(r.revived), "note": self._qualify(r.note)}
+            for r in retries
+        ]
+        return JSONResponse(rows)
 
     async def _change_node(self, request: Request) -> Response:
         name, action = request.path_params["name"], request.path_params["action"]
@@ -229,9 +221,8 @@ async def _read_ids(request: Request) -> list[str]:
 async def _handle_error(qualify: Callable[[str], str], _: Request, error: Exception) -> Response:
     """Convert a RaftdError to a JSON error response."""
     assert isinstance(error, RaftdError)
-    return JSONResponse(
-        {"message": error.message, "try": qualify(error.try_)}, 503 if isinstance(error, Unavailable) else 400
-    )
+    status_code = 503 if isinstance(error, Unavailable) else 400
+    return JSONResponse({"message": error.message, "try": qualify(error.try_)}, status_code)
 
 
 def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:

@@ -29,8 +29,8 @@ def build_replay_html(messages: Iterable[bytes]) -> str:
     style = (STATIC_DIR / "style.css").read_text(encoding="utf-8")
     script = bundle_modules("main.js")
     policy = (
-        f"default-src 'none'; script-src '{_hash_for_csp(script)}'; style-src '{_hash_for_csp(style)}'; img-src blob: data:; "
-        "base-uri 'none'; form-action 'none'"
+        f"default-src 'none'; script-src '{_hash_for_csp(script)}'; style-src '{_hash_for_csp(style)}'; "
+        "img-src blob: data:; base-uri 'none'; form-action 'none'"
     )
     # Base64 guarantees that the recording cannot contain a closing tag.
     compressed = BytesIO()

@@ -15,7 +15,7 @@ from raftctl.client.errors import InvalidRequest
 from raftctl.client.models import Task, TaskState
 from raftctl.client.placeholders import format_values
 from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.views import failure_groups
+from raftctl.views.failure_groups import group_failures, shorten_reason
 
 MAX_FAILURES = 1_000
 
@@ -74,10 +74,8 @@ class TaskQueries:
         find = partial(self._find, query, limit=query.limit + 1)
         searches = [[TaskState(query.state)]] if query.state else [[TaskState.RUNNING], []]
         tasks = list({task.task_id: task for states in searches async for task in find(states)}.values())
-        return {
-            "tasks": [self._dump_row(task) for task in tasks[: query.limit]],
-            "more": len(tasks) > query.limit,
-        }
+        rows = [self._dump_row(task) for task in tasks[: query.limit]]
+        return {"tasks": rows, "more": len(tasks) > query.limit}
 
     def _dump_row(self, task: Task) -> Data:
         attempt = task.last_attempt
@@ -87,7 +85,7 @@ class TaskQueries:
             "title": task.title,
             "label": format_values(task.values),
             "state": task.state,
-            "reason": failure_groups.shorten_reason(task.reason or (attempt.reason if attempt else "")),
+            "reason": shorten_reason(task.reason or (attempt.reason if attempt else "")),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
             "paused": task.paused and task.state in (TaskState.PENDING, TaskState.SCHEDULED),
             "retried": task.replaced_by,
@@ -101,12 +99,8 @@ class TaskQueries:
     async def list_failures(self, query: TaskFilter) -> Data:
         """Return recent failures grouped by reason, newest first, and whether older ones may exist."""
         tasks = [task async for task in self._find(query, [TaskState.FAILED], MAX_FAILURES)]
-        groups = sorted(
-            failure_groups.group_failures(tasks), key=lambda group: -parse_id(group.tasks[0].task_id)
-        )
-        rows = [
-            {"reason": group.reason, "example": group.example, "count": len(group.tasks)} for group in groups
-        ]
+        groups = sorted(group_failures(tasks), key=lambda group: -parse_id(group.tasks[0].task_id))
+        rows = [{"reason": g.reason, "example": g.example, "count": len(g.tasks)} for g in groups]
         return {"groups": rows, "more": len(tasks) == MAX_FAILURES}
 
     async def select_all(self, query: TaskFilter) -> Data:

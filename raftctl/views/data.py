@@ -118,11 +118,9 @@ CSV_COLUMNS = (
 def dump_csv_row(task: Task) -> Data:
     """Return a task's CSV row. Sweep value names that collide with a fixed column are wrapped in braces."""
     attempt = task.last_attempt
-    fields = (
-        {}
-        if attempt is None
-        else dump_fields(attempt) | (dump_fields(attempt.usage) if attempt.usage else {})
-    )
+    fields = dump_fields(attempt) if attempt else {}
+    if attempt and attempt.usage:
+        fields |= dump_fields(attempt.usage)
     if attempt is not None and attempt.started_at_ms is not None and attempt.ended_at_ms is not None:
         fields["run_time_ms"] = attempt.ended_at_ms - attempt.started_at_ms
     fields |= dump_task(task) | {"args": shlex.join(task.args)}
@@ -146,11 +144,8 @@ def dump_result(result: TaskResult | None) -> Data | None:
 
 def dump_blob(stat: BlobStat) -> Data:
     """Serialize a blob's metadata, names and replica locations."""
-    return {
-        **dump_fields(stat.blob, mode="", modified_ns=""),
-        **dump_fields(stat, blob="", local=""),
-        "lost": not stat.holders,
-    }
+    blob = dump_fields(stat.blob, mode="", modified_ns="")
+    return {**blob, **dump_fields(stat, blob="", local=""), "lost": not stat.holders}
 
 
 def dump_job(job: Job) -> Data:
@@ -210,11 +205,8 @@ def dump_change(change: Change) -> Data:
 
 def dump_raft_event(event: RaftEvent) -> Data:
     """Serialize a Raft event like a change. Its index is null because it is not a log entry."""
-    return {
-        "index": None,
-        **dump_fields(event, event="change", index="entry", at_ms=""),
-        "at": format_iso(event.at_ms),
-    }
+    fields = dump_fields(event, event="change", index="entry", at_ms="")
+    return {"index": None, **fields, "at": format_iso(event.at_ms)}
 
 
 def dump_explanation(explanation: Explanation) -> Data:

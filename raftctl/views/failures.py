@@ -21,13 +21,10 @@ def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iter
     id_width = max(len("ID"), *(len(task.task_id) for task in tasks))
     node_width = max(len("NODE"), *(cell_len(_format_node(task)) for task in tasks))
     spare_width = width - id_width - node_width - owner_width - 4
-    title_width = min(
-        max(len("TASK"), *(cell_len(sanitize(task.title)) for task in tasks)), max(spare_width * 2 // 5, 8)
-    )
+    longest_title = max(len("TASK"), *(cell_len(sanitize(task.title)) for task in tasks))
+    title_width = min(longest_title, max(spare_width * 2 // 5, 8))
     owner = set_cell_size("OWNER", owner_width)
-    yield Text(
-        f"{'ID':<{id_width}}  {'NODE':<{node_width}}  {owner}{'TASK':<{title_width}}  REASON", style="dim"
-    )
+    yield Text(f"{'ID':<{id_width}}  {'NODE':<{node_width}}  {owner}{'TASK':<{title_width}}  REASON", "dim")
     for task in tasks:
         line = Text(f"{task.task_id:<{id_width}}  {set_cell_size(_format_node(task), node_width)}  ")
         line.append(set_cell_size(sanitize(task.owner), owner_width))

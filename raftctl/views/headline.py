@@ -37,12 +37,10 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
     unhealthy = {name: state for name, state in find_unhealthy(view).items() if state != "stopped"}
     if not status.leader:  # stale state may list a reachable node as lost
         unhealthy = {name: state for name, state in unhealthy.items() if name not in view.infos}
-    by_state = {
-        state: [name for name in unhealthy if unhealthy[name] == state] for state in unhealthy.values()
-    }
-    faults = [
-        f"{join_names(names)} {'are' if names[1:] else 'is'} {state}" for state, names in by_state.items()
-    ]
+    faults = []
+    for state in dict.fromkeys(unhealthy.values()):
+        names = [name for name in unhealthy if unhealthy[name] == state]
+        faults.append(f"{join_names(names)} {'are' if names[1:] else 'is'} {state}")
     voters = [node.name for node in status.nodes if node.role == "voter"]
     up, cuts = [name for name in voters if name in view.infos], set(view.cuts)
     max_reach = max((sum(not cuts & {(node, peer), (peer, node)} for peer in up) for node in up), default=0)

@@ -100,34 +100,24 @@ class History:
             return
         subject = f"{task.task_id} on {node}"
         if kind == "running":
-            self._log(
-                now,
-                ROUTINE,
-                index,
-                "Occupy",
-                BUSY_COLOUR,
-                subject + f", attempt {attempt.number}" * (attempt.number > 1),
-            )
+            suffix = f", attempt {attempt.number}" if attempt.number > 1 else ""
+            self._log(now, ROUTINE, index, "Occupy", BUSY_COLOUR, subject + suffix)
         elif kind in ("succeeded", "failed", "cancelled", "retrying"):
             bucket = self._buckets[now // 1000]
             failed = attempt.outcome not in ("succeeded", "cancelled", "withdrawn", "not_started")
             if failed:
                 bucket.failed.add(node)
             if attempt.started_at_ms and attempt.ended_at_ms:
-                bucket.slot_seconds[node] += (
-                    min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000) / 1000 * task.slots
-                )
-            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}".removesuffix(
-                ": "
-            )
+                run_ms = min(max(attempt.ended_at_ms - attempt.started_at_ms, 1), 1000)
+                bucket.slot_seconds[node] += run_ms / 1000 * task.slots
+            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt.reason)}"
             style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
-            self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text)
+            self._log(now, FAILURE if failed else ROUTINE, index, "Vacate", style, text.removesuffix(": "))
 
     def record_gap(self, now: int) -> None:
         """Record a gap in the change stream."""
-        self._log(
-            now, CLUSTER, "", "Gap", "yellow", "some changes are missing: the cluster no longer keeps them"
-        )
+        text = "some changes are missing: the cluster no longer keeps them"
+        self._log(now, CLUSTER, "", "Gap", "yellow", text)
 
     def _log(self, now: int, rank: int, *cells: str) -> None:
         self._lines[rank].append(LogLine(next(self._sequence), now, rank, *cells))
@@ -137,13 +127,13 @@ class History:
         """Return up to `rows` lines, newest first, and the number of lines logged in the last second."""
         lines = [line for queue in self._lines.values() for line in queue]
         # Prefer the latest Occupy and Vacate. Slots refill immediately, so recency alone would rarely show a Vacate.
-        latest_pair = {
-            line.label: line for line in self._lines[ROUTINE] if line.log_index and now - line.at_ms < PIN_MS
-        }.values()
-        lines.sort(
-            key=lambda line: (line.rank * (now - line.at_ms < PIN_MS), line in latest_pair, line.number),
-            reverse=True,
-        )
+        recent = [line for line in self._lines[ROUTINE] if line.log_index and now - line.at_ms < PIN_MS]
+        latest_pair = {line.label: line for line in recent}.values()
+
+        def get_priority(line: LogLine) -> tuple[int, bool, int]:
+            return line.rank * (now - line.at_ms < PIN_MS), line in latest_pair, line.number
+
+        lines.sort(key=get_priority, reverse=True)
         return sorted(lines[:rows], reverse=True), self._buckets.get(now // 1000 - 1, _Bucket()).line_count
 
     def render_sparkline(self, name: str, slots: int, seconds: int, now: int) -> Text:

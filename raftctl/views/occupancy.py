@@ -40,9 +40,8 @@ def classify_nodes(view: ClusterView) -> Occupancy:
         faults = _diagnose(view, node)
         if faults or node.name not in busy | free:
             tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
-            reasons = (*faults, *list_warnings(view, node)) or (
-                "no slots" if node.slots == 0 else "no free slot",
-            )
+            fallback = "no slots" if node.slots == 0 else "no free slot"
+            reasons = (*faults, *list_warnings(view, node)) or (fallback,)
             away[node.name] = AwayNode(node, reasons, tasks)
     return Occupancy(
         tuple(row for row in status.executing if row.node not in away),

@@ -37,10 +37,8 @@ def render_status(
     parts: list[RenderableType] = [header, Text(), nodes]
     full = sorted((name for name, info in infos.items() if info.disk_full), key=natural_key)
     if full:
-        parts += [
-            Text(),
-            Text(f"disk full: {', '.join(full)}; {_explain_disk_full(infos, leader)}", style="red"),
-        ]
+        impact = _explain_disk_full(infos, leader)
+        parts += [Text(), Text(f"disk full: {', '.join(full)}; {impact}", style="red")]
     if warnings := style.render_log_loss(find_truncated_nodes(infos.values())):
         parts += [Text(), *warnings]
     if leader is not None and leader.peers:
@@ -56,23 +54,16 @@ def render_members(membership: Membership, cluster: str) -> Group:
     parts: list[RenderableType] = [header]
     if not membership.leads:
         parts.append(Text(f"STALE: according to {membership.answered_by}", style="bold yellow"))
-    table = style.make_table(
-        "Members", "NODE", "ROLE", "ADDRESS", "STORE", "THEN", note=_format_counts(membership)
-    )
+    counts = _format_counts(membership)
+    table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "THEN", note=counts)
     for member in membership.members:
-        table.add_row(
-            Text(member.name, style="bold"),
-            style.colorize(member.role),
-            member.address,
-            member.store_id,
-            _format_pending_change(member),
-        )
+        name, role = Text(member.name, style="bold"), style.colorize(member.role)
+        table.add_row(name, role, member.address, member.store_id, _format_pending_change(member))
     parts += [Text(), table]
     if membership.removed_stores:
         extra = len(membership.removed_stores) - _MAX_STORES
-        stores = ", ".join(membership.removed_stores[:_MAX_STORES]) + (
-            f" and {extra} more" if extra > 0 else ""
-        )
+        stores = ", ".join(membership.removed_stores[:_MAX_STORES])
+        stores += f" and {extra} more" if extra > 0 else ""
         parts += [Text(), Text(f"removed stores: {stores}", style="dim")]
     return Group(*parts)
 
@@ -80,8 +71,8 @@ def render_members(membership: Membership, cluster: str) -> Group:
 def format_snapshot(snapshot: SnapshotTaken) -> str:
     """Summarize a new snapshot in one line."""
     return (
-        f"{snapshot.node}: snapshot of the entries up to {snapshot.index} (term {snapshot.term}, {format_size(snapshot.size_bytes)}); "
-        f"the log begins at {snapshot.first_index}"
+        f"{snapshot.node}: snapshot of the entries up to {snapshot.index} "
+        f"(term {snapshot.term}, {format_size(snapshot.size_bytes)}); the log begins at {snapshot.first_index}"
     )
 
 
@@ -108,7 +99,7 @@ def _render_node(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
         str(info.commit_index),
         str(info.last_applied),
         f"{info.first_index}-{info.last_index}" if has_entries else "empty",
-        _format_optional(info.snapshot_index),
+        "-" if info.snapshot_index is None else str(info.snapshot_index),
     ]
     if wide:
         cells += [
@@ -134,16 +125,8 @@ def _render_role(info: NodeInfo) -> Text:
 
 
 def _render_replication(leader: NodeInfo) -> Table:
-    table = style.make_table(
-        "Replication",
-        "PEER",
-        ">MATCH",
-        ">NEXT",
-        "PROGRESS",
-        ">IN FLIGHT",
-        "ACTIVE",
-        note=f"according to {leader.name}",
-    )
+    columns = ("PEER", ">MATCH", ">NEXT", "PROGRESS", ">IN FLIGHT", "ACTIVE")
+    table = style.make_table("Replication", *columns, note=f"according to {leader.name}")
     for peer in sorted(leader.peers, key=lambda peer: natural_key(peer.name)):
         table.add_row(
             Text(peer.name, style="bold").append(" learner" if peer.learner else "", style="not bold yellow"),
@@ -175,7 +158,3 @@ def _format_pending_change(member: Member) -> str:
 def _format_counts(membership: Membership) -> str:
     learners = sum(member.role == "learner" for member in membership.members)
     return pluralize(len(membership.voters), "voter") + (f", {learners} learning" if learners else "")
-
-
-def _format_optional(value: int | None) -> str:
-    return "-" if value is None else str(value)

@@ -22,11 +22,8 @@ def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int)
         entries = {log.node: rows[log.node].get(index) for log in logs}
         conflict = len({entry.term for entry in entries.values() if entry is not None}) > 1
         cells = [_render_term(entries[log.node], log, index, conflict=conflict) for log in logs]
-        table.add_row(
-            Text(str(index), style="bold red" if conflict else ""),
-            *cells,
-            _format_content(entries, conflict=conflict),
-        )
+        label = Text(str(index), style="bold red" if conflict else "")
+        table.add_row(label, *cells, _format_content(entries, conflict=conflict))
     parts: list[RenderableType] = [table, Text(), Text(LEGEND, style="dim")]
     if unreachable:
         parts.append(Text(f"no answer: {', '.join(unreachable)}", style="red"))

@@ -81,14 +81,11 @@ def render_screen(
     (columns, lines), state = size, view.status
     headline = build_headline(view, now - history.leader_seen_ms)
     if problem is not None:
-        headline = (
-            Text(f"The cluster has not answered for {format_whole_seconds(age_ms)}.", "bold red"),
-            STALE_NOTICE,
-        )
+        outage = f"The cluster has not answered for {format_whole_seconds(age_ms)}."
+        headline = Text(outage, "bold red"), STALE_NOTICE
         view = replace(view, problem=Unavailable(problem))
-    header = _render_headline(
-        *headline, f"{cluster}  term {state.term}  commit {state.commit_index}", columns
-    )
+    summary = f"{cluster}  term {state.term}  commit {state.commit_index}"
+    header = _render_headline(*headline, summary, columns)
     if columns < MIN_COLUMNS or lines < MIN_LINES:
         return [header, _fit(f"The tables need {MIN_COLUMNS}x{MIN_LINES}.", columns)][:lines]
     nodes = status.list_nodes(view)
@@ -111,10 +108,8 @@ def render_screen(
 
     name_width = min(max([4, *(len(node.name) for node in nodes)]), columns // 6)
     free_width = min(max(22 + name_width, columns * 2 // 7 + 4), columns * 2 // 5, 44 + name_width)
-    executing = draw_table(
-        status.render_executing(view, details, 0 if stale else age_ms, wide=columns >= WIDE_COLUMNS),
-        columns - free_width,
-    )
+    section = status.render_executing(view, details, 0 if stale else age_ms, wide=columns >= WIDE_COLUMNS)
+    executing = draw_table(section, columns - free_width)
     free = draw_table(status.render_free_nodes(view, wide=columns >= WIDE_COLUMNS), free_width)
 
     seconds = min(max(columns - 56 - name_width, 5), RETENTION_S)
@@ -130,9 +125,8 @@ def render_screen(
     if rows["Jobs"]:
         note = f"{state.pending} waiting, {state.succeeded} succeeded, {state.failed} failed{stale}"
         total = len(jobs) + state.job_count - len(state.jobs)
-        screen += _draw_panel(
-            "Jobs", note, jobs, columns, rows["Jobs"], total, "" if rows["Log"] else "no room for Log"
-        )
+        hint = "" if rows["Log"] else "no room for Log"
+        screen += _draw_panel("Jobs", note, jobs, columns, rows["Jobs"], total, hint)
     else:
         screen[1] = _draw_border("╭╮", style.render_heading("Nodes"), columns, "no room for Jobs and Log")
     return screen + (_render_log(history, rows["Log"], columns, now) if rows["Log"] else [])
@@ -155,25 +149,18 @@ def _render_nodes(
     fits_members = sum(node.is_member for node in nodes) < rows
 
     def get_state(node: NodeRow) -> str:
-        return (
-            unhealthy.get(node.name)
-            or (*list_warnings(view, node), "busy" if node.slots_free < node.slots else "idle")[0]
-        )
+        activity = "busy" if node.slots_free < node.slots else "idle"
+        return unhealthy.get(node.name) or (*list_warnings(view, node), activity)[0]
 
     def rank(node: NodeRow) -> tuple[bool, ...]:
-        is_healthy = get_state(node) in ("busy", "idle", "stopped")
-        return (
-            not (node.is_member and fits_members),
-            is_healthy,
-            get_state(node) == "stopped",
-            node.name not in unhealthy,
-        )
+        state, is_pinned = get_state(node), node.is_member and fits_members
+        is_healthy = state in ("busy", "idle", "stopped")
+        return not is_pinned, is_healthy, state == "stopped", node.name not in unhealthy
 
     hidden = {node.name: node for node in sorted(nodes, key=rank)[rows - 1 :] if len(nodes) > rows}
     visible = [node for node in nodes if node.name not in hidden]
-    section = status.render_nodes(
-        view, visible, age_ms, {name: now - ms for name, ms in history.healthy_at_ms.items()}
-    )
+    downtime_ms = {name: now - ms for name, ms in history.healthy_at_ms.items()}
+    section = status.render_nodes(view, visible, age_ms, downtime_ms)
     cells = [
         (*row[:2], history.render_sparkline(node.name, node.slots, seconds, now), *row[2:])
         for node, row in zip(visible, section.rows, strict=True)
@@ -183,9 +170,7 @@ def _render_nodes(
     if hidden:
         counts = Counter(map(get_state, hidden.values()))
         order = sorted(counts, key=lambda state: (state in ("busy", "idle"), state))
-        parts = [
-            Text(f"{counts[state]} {state}", "red" if state in unhealthy.values() else "") for state in order
-        ]
+        parts = [Text(f"{counts[key]} {key}", "red" if key in unhealthy.values() else "") for key in order]
         body.append(Text.assemble(f"and {len(hidden)} more: ", Text(", ").join(parts)))
     return body
 
@@ -204,10 +189,8 @@ def _render_jobs(view: ClusterView, details: Details, history: History, width: i
         body.append(standalone)
     for task in state.schedules[:1]:
         suffix = f" (and {state.scheduled - 1} more)" if state.scheduled > 1 else ""
-        next_run = "paused" if task.paused else f"next {format_next_run(task)}"
-        body.append(
-            Text.assemble((f"Scheduled{suffix}: ", "dim"), f"{task.task_id}, {next_run}: {task.title}")
-        )
+        due = "paused" if task.paused else f"next {format_next_run(task)}"
+        body.append(Text.assemble((f"Scheduled{suffix}: ", "dim"), f"{task.task_id}, {due}: {task.title}"))
     for task in status.list_recent_failures(view, now)[:1]:
         title = f"{task.task_id} {truncate_title(task, width // 5)}  "
         body.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task.reason), "red")))
@@ -217,9 +200,8 @@ def _render_jobs(view: ClusterView, details: Details, history: History, width: i
 def _render_log(history: History, rows: int, width: int, now: int) -> list[Text]:
     lines, rate = history.select_lines(rows, now)
     cells = [(Text(line.log_index, "dim"), Text(line.label, line.style), line.text) for line in lines]
-    body = _tabulate(
-        Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), cells), rows, width, history
-    )
+    section = Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), cells)
+    body = _tabulate(section, rows, width, history)
     note = f"a sample of {rate} changes a second" if rate > rows else ""
     return _draw_panel("Log", note, body[1:], width, rows, hint="q quits")
 
@@ -242,9 +224,8 @@ def _tabulate(section: Section, count: int, width: int, history: History) -> lis
     max_widths.pop("DONE", 0)
     header = {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
     for name in visible:
-        max_widths[name] = max(
-            max_widths[name], _MIN_WIDTHS.get(name, 1), *(row[name].cell_len for row in (header, *rows))
-        )
+        content_width = max(row[name].cell_len for row in (header, *rows))
+        max_widths[name] = max(max_widths[name], _MIN_WIDTHS.get(name, 1), content_width)
     widths = {name: max_widths[name] for name in section.columns if max_widths[name]}
     space, gaps = width - _BORDER_COLUMNS, len(widths) - 1
     min_widths = {name: min(size, 10) if name in _SHRINKABLE else size for name, size in widths.items()}

@@ -82,10 +82,8 @@ class Section(Record):
         """Return the visible columns and their indexes."""
         return {
             name: index
-            for index, (name, default) in enumerate(self.columns.items())
-            if (
-                default if isinstance(default, bool) else any(str(row[index]) != default for row in self.rows)
-            )
+            for index, (name, rule) in enumerate(self.columns.items())
+            if (rule if isinstance(rule, bool) else any(str(row[index]) != rule for row in self.rows))
         }
 
     def __rich__(self) -> RenderableType:
@@ -109,9 +107,8 @@ def render_summary(view: ClusterView, cluster: str, columns: int | None = None) 
     quorum = status.quorum
     healthy = quorum.ok and quorum.up == quorum.voters
     line.append(*gap).append(*(("quorum ", "dim") if quorum.ok else ("no quorum, up ", "bold red")))
-    line.append(
-        f"{quorum.up}/{quorum.voters}", style="green" if healthy else "yellow" if quorum.ok else "bold red"
-    )
+    colour = "green" if healthy else "yellow" if quorum.ok else "bold red"
+    line.append(f"{quorum.up}/{quorum.voters}", style=colour)
     line.append(*gap).append("queue ", style="dim")
     paused = f" ({status.paused} paused)" if status.paused else ""
     line.append(f"{status.pending} pending{paused} {status.running} running")
@@ -143,9 +140,8 @@ def format_partition(view: ClusterView) -> str:
 
 def list_nodes(view: ClusterView) -> list[NodeRow]:
     """Return the nodes in display order: members, then workers."""
-    return sorted(
-        (node for node in view.status.nodes if not node.is_removed), key=lambda node: not node.is_member
-    )
+    nodes = [node for node in view.status.nodes if not node.is_removed]
+    return sorted(nodes, key=lambda node: not node.is_member)
 
 
 def render_nodes(
@@ -157,40 +153,25 @@ def render_nodes(
         age_ms: the time since `view` was fetched.
         downtime_ms: how long each node has been unhealthy, where known.
     """
-    unhealthy, task_ids = (
-        find_unhealthy(view),
-        {row.node.name: row.task_ids for row in classify_nodes(view).away},
-    )
+    unhealthy = find_unhealthy(view)
+    task_ids = {row.node.name: row.task_ids for row in classify_nodes(view).away}
 
     def render_row(node: NodeRow) -> tuple[str | Text, ...]:
         notes = list(list_warnings(view, node))
-        if node.name in unhealthy:
-            downtime = (
-                f" {format_whole_seconds(downtime_ms[node.name])}"
-                if downtime_ms and node.name in downtime_ms
-                else ""
-            )
-            left_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
-            notes = (
-                [_format_requeue(left_ms, task_ids[node.name], age_ms), *notes]
-                if task_ids[node.name]
-                else notes
-            )
-            colour = "dim" if unhealthy[node.name] == "stopped" else "red"
-            return (
-                Text(unhealthy[node.name] + downtime, colour),
-                Text("-", "dim"),
-                Text(", ".join(notes), "red"),
-            )
+        if state := unhealthy.get(node.name):
+            colour = "dim" if state == "stopped" else "red"
+            if downtime_ms and node.name in downtime_ms:
+                state += f" {format_whole_seconds(downtime_ms[node.name])}"
+            if task_ids[node.name]:
+                left_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
+                notes.insert(0, _format_requeue(left_ms, task_ids[node.name], age_ms))
+            return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
             notes.append(f"last seen {format_whole_seconds((node.last_seen_ms or 0) + age_ms)} ago")
         role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
         busy = f"{node.slots - node.slots_free}/{node.slots}"
-        return (
-            style.colorize("leader" if node.name == view.status.leader else role),
-            busy,
-            Text(", ".join(notes), "yellow"),
-        )
+        label = style.colorize("leader" if node.name == view.status.leader else role)
+        return label, busy, Text(", ".join(notes), "yellow")
 
     rows = [(Text(node.name, "bold"), *render_row(node)) for node in nodes]
     return Section("Nodes", dict.fromkeys(("NODE", "STATE", ">BUSY", "NOTE"), ""), rows)
@@ -211,45 +192,29 @@ def render_jobs(
 
     def render_row(row: JobRow) -> tuple[str | Text, ...]:
         finished = row.total - row.pending - row.running
-        title, progress = (
-            Text(sanitize(row.task)),
-            render_bar(finished / row.total, bar_width, style.BUSY_COLOUR),
-        )
+        progress = render_bar(finished / row.total, bar_width, style.BUSY_COLOUR)
+        title = Text(sanitize(row.task))
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
-        reason = (
-            "paused" if row.paused else "" if row.running else _explain_wait(view, details, row.job_id, now)
-        )
+        reason = "" if row.running else _explain_wait(view, details, row.job_id, now)
+        reason = "paused" if row.paused else reason
         eta = "" if row.left_ms is None or view.problem else f"{format_eta(row.left_ms)} left"
-        return (
-            *(
-                row.job_id,
-                row.owner or "-",
-                title,
-                progress,
-                f"{finished:>{len(str(row.total))}}/{row.total}",
-            ),
-            Text(f"{row.failed} failed" if row.failed else "", "red"),
-            Text(reason, "yellow") if reason else eta,
-        )
+        count = f"{finished:>{len(str(row.total))}}/{row.total}"
+        failed = Text(f"{row.failed} failed" if row.failed else "", "red")
+        note = Text(reason, "yellow") if reason else eta
+        return row.job_id, row.owner or "-", title, progress, count, failed, note
 
     status = view.status
     columns: dict[str, str | bool] = {"ID": "", "OWNER": _is_shared(status, details)}
     columns |= dict.fromkeys(("TASK", "DONE", ">ENDED", ">FAILED", "NOTE"), "")
-    return Section(
-        "Jobs",
-        columns,
-        list(map(render_row, status.jobs)),
-        _format_overflow(status.job_count - len(status.jobs)),
-    )
+    rows = [render_row(row) for row in status.jobs]
+    return Section("Jobs", columns, rows, _format_overflow(status.job_count - len(rows)))
 
 
 def count_standalone(status: Status) -> int | None:
     """Count the pending tasks outside any job. Returns None if the job list is truncated."""
-    return (
-        None
-        if status.job_count > len(status.jobs)
-        else max(status.pending - sum(row.pending for row in status.jobs), 0)
-    )
+    if status.job_count > len(status.jobs):
+        return None
+    return max(status.pending - sum(row.pending for row in status.jobs), 0)
 
 
 def render_standalone(view: ClusterView, details: Details, now: int) -> Text:
@@ -274,17 +239,11 @@ def _explain_wait(view: ClusterView, details: Details, job_id: str, now: int) ->
         if (left_ms := (task.not_before_ms or 0) - now) > 0:
             return f"{'retry in' if task.attempts else 'delayed for'} {format_rough_duration(left_ms / 1000)}"
         if explanation.nodes and not any(node.fits for node in explanation.nodes):
-            states = (
-                ineligible[node.node]
-                for node in explanation.nodes
-                if node.node in ineligible and len(node.reasons) == 1
-            )
+            names = [verdict.node for verdict in explanation.nodes if len(verdict.reasons) == 1]
+            states = (ineligible[name] for name in names if name in ineligible)
             return next((f"nodes are {state}" for state in states), "no node fits")
-        shortages = [
-            node.removesuffix(" to become free")
-            for node in explanation.waits
-            if node.endswith(" to become free")
-        ]
+        suffix = " to become free"
+        shortages = [wait.removesuffix(suffix) for wait in explanation.waits if wait.endswith(suffix)]
         return f"needs {shortages[0]}" if shortages else ""
 
     return "; ".join(dict.fromkeys(filter(None, map(summarize, details.waiting.get(job_id, ())))))
@@ -333,12 +292,8 @@ def render_executing(view: ClusterView, details: Details, age_ms: int = 0, *, wi
             Text.assemble((prefix, "yellow"), sanitize(row.task), (percent, "dim")),
         )
 
-    columns: dict[str, str | bool] = {
-        "NODE": True,
-        "ID": True,
-        ">TIME": True,
-        "OWNER": _is_shared(status, details),
-    }
+    columns: dict[str, str | bool] = {"NODE": True, "ID": True, ">TIME": True}
+    columns["OWNER"] = _is_shared(status, details)
     columns |= {">SLOTS": "1", ">MEM": status.needs_memory, ">GPUS": status.needs_gpus}
     columns |= {"PROGRESS": wide and "-", "TASK": True}
     rows = [render_row(row) for row in {row.task_id: row for row in running}.values()]
@@ -349,14 +304,10 @@ def render_free_nodes(view: ClusterView, *, wide: bool = True) -> Section:
     """Render the *Free Nodes* table. Memory and GPUs appear only if requested, with totals if `wide`."""
     status = view.status
     free = {node.name: resources.format_free([node]) for node in status.nodes}
-    rows: list[Sequence[str | Text]] = [
-        (
-            Text(row.node, "bold"),
-            str(row.slots_free),
-            *(text if wide else text.split("/")[0] for text in free[row.node]),
-        )
-        for row in classify_nodes(view).free
-    ]
+    rows: list[Sequence[str | Text]] = []
+    for row in classify_nodes(view).free:
+        amounts = [amount if wide else amount.split("/")[0] for amount in free[row.node]]
+        rows.append((Text(row.node, "bold"), str(row.slots_free), *amounts))
     columns = {"NODE": True, ">SLOTS": True, ">MEMORY": status.needs_memory, ">GPUS": status.needs_gpus}
     return Section("Free Nodes", columns, rows, placeholder="none")
 
@@ -379,10 +330,8 @@ def render_failed(view: ClusterView, now: int) -> Section:
 
 def list_recent_failures(view: ClusterView, now: int) -> tuple[Task, ...]:
     """Return the latest failures within the last hour, newest first."""
-    cutoff_ms = now - FAILURE_WINDOW_MS
-    return tuple(
-        task for task in view.status.failures[:MAX_FAILURES] if (task.finished_at_ms or 0) > cutoff_ms
-    )
+    failures = view.status.failures[:MAX_FAILURES]
+    return tuple(task for task in failures if (task.finished_at_ms or 0) > now - FAILURE_WINDOW_MS)
 
 
 def exclude_job_tasks(view: ClusterView, tasks: Sequence[Task]) -> tuple[Task, ...]:
@@ -414,16 +363,10 @@ def _format_wait(task: Task, now: int) -> str:
 def render_schedules(view: ClusterView, details: Details) -> Section:
     """Render the schedules that are due next."""
     tasks = view.status.schedules
-    rows = [
-        (
-            task.task_id,
-            "paused" if task.paused else format_next_run(task),
-            format_last_run(task) or "-",
-            task.owner or "-",
-            task.title,
-        )
-        for task in tasks
-    ]
+    rows = []
+    for task in tasks:
+        next_run = "paused" if task.paused else format_next_run(task)
+        rows.append((task.task_id, next_run, format_last_run(task) or "-", task.owner or "-", task.title))
     columns = {"ID": "", "NEXT": "", "LAST RUN": ""} | _get_columns(tasks, details)
     return Section("Scheduled", columns, rows, _format_overflow(view.status.scheduled - len(rows)))
 
@@ -446,10 +389,8 @@ def render_recent(view: ClusterView, details: Details, now: int) -> Section:
         for task in tasks
     ]
     counts = f"{status.succeeded} succeeded, {status.failed} failed, {status.cancelled} cancelled"
-    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": ""} | _get_columns(
-        tasks, details
-    )
-    return Section("Recent", columns, rows, counts)
+    columns = {"ID": "", "STATE": "succeeded", "NODE": "", ">TOOK": "", "AT": ""}
+    return Section("Recent", columns | _get_columns(tasks, details), rows, counts)
 
 
 def _format_overflow(count: int) -> str:
@@ -477,17 +418,15 @@ def render_status(
     parts: list[RenderableType] = [headline, render_summary(view, cluster, columns)]
     parts += filter(None, (render_staleness(view), *render_warnings(view)))
     for part in (
-        *(render_nodes(view, list_nodes(view)), render_executing(view, details), render_free_nodes(view)),
-        *(
-            render_jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
-            render_standalone(view, details, now),
-        ),
-        *(
-            render_failed(view, now),
-            render_pending(view, details, now),
-            render_schedules(view, details),
-            render_recent(view, details, now),
-        ),
+        render_nodes(view, list_nodes(view)),
+        render_executing(view, details),
+        render_free_nodes(view),
+        render_jobs(view, details, now, bar_width=16 if (columns or 0) > 100 else 8),
+        render_standalone(view, details, now),
+        render_failed(view, now),
+        render_pending(view, details, now),
+        render_schedules(view, details),
+        render_recent(view, details, now),
     ):
         if part.rows or part.placeholder if isinstance(part, Section) else part:
             parts += [Text(), part]

@@ -76,15 +76,8 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
 
 def render_log_loss(names: Iterable[str]) -> list[Text]:
     """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
-    return [
-        Text(
-            qualify(
-                f"{name} has lost log entries that it had acknowledged; try: raftctl node replace {name}"
-            ),
-            style="bold red",
-        )
-        for name in names
-    ]
+    message = "has lost log entries that it had acknowledged; try: raftctl node replace"
+    return [Text(qualify(f"{name} {message} {name}"), style="bold red") for name in names]
 
 
 def colorize(state: str) -> Text:

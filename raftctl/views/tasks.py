@@ -72,9 +72,8 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         columns[2:] = [(("", span), f"next {format_next_run(task)}{run}")]
     line = Text()
     for (name, column), cell in columns:
-        line.append(
-            f"{cell:<{column - 1}} ", style=style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
-        )
+        colour = style.STATE_STYLES.get(cell, "") if name == "STATE" else ""
+        line.append(f"{cell:<{column - 1}} ", style=colour)
     if owner_width:
         line.append(sanitize(task.owner or "-").ljust(owner_width))
     line.append(sanitize(task.title))
@@ -84,21 +83,15 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
 
 def format_next_run(task: Task) -> str:
     """Format an active schedule's next run in its time zone; empty for any other task."""
-    return (
-        ""
-        if task.schedule is None or task.state.terminal
-        else format_timestamp(task.schedule.next_at_ms, task.zone)
-    )
+    if task.schedule is None or task.state.terminal:
+        return ""
+    return format_timestamp(task.schedule.next_at_ms, task.zone)
 
 
 def _format_submitter(task: Task) -> str:
     """Name the task that submitted a schedule, if any."""
     schedule = task.schedule
-    return (
-        f"{schedule.submitted_by} on {schedule.submitted_on}"
-        if schedule is not None and schedule.submitted_on
-        else ""
-    )
+    return f"{schedule.submitted_by} on {schedule.submitted_on}" if schedule and schedule.submitted_on else ""
 
 
 def format_last_run(task: Task) -> str:
@@ -154,6 +147,9 @@ def render_task(task: Task, now: int) -> Group:
     """Render a task's details."""
     # The attempts table truncates reasons. Show the last in full: it may list killed processes, even on success.
     note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
+    is_paused = task.paused and not task.state.terminal
+    outputs = [f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())]
+    origin = f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None
     fields: list[tuple[str, RenderableType | None]] = [
         ("task", Text(task.task_id, style="bold")),
         ("name", task.name or None),
@@ -161,12 +157,7 @@ def render_task(task: Task, now: int) -> Group:
         _render_command(task),
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
-        (
-            "paused",
-            qualify(f"until `raftctl resume {task.task_id}`")
-            if task.paused and not task.state.terminal
-            else None,
-        ),
+        ("paused", qualify(f"until `raftctl resume {task.task_id}`") if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", None if note in task.reason else note),
         ("retried as", task.replaced_by),
@@ -174,10 +165,7 @@ def render_task(task: Task, now: int) -> Group:
         ("next date", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
         ("submitted by", _format_submitter(task) or None),
-        (
-            "run of",
-            f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None,
-        ),
+        ("run of", origin),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
@@ -200,35 +188,17 @@ def render_task(task: Task, now: int) -> Group:
         ("stderr", task.stderr or None),
         ("result", _format_result(task)),
         ("input files", _render_lines(_list_inputs(task))),
-        (
-            "output files",
-            _render_lines(
-                f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())
-            ),
-        ),
+        ("output files", _render_lines(outputs)),
     ]
     warning = style.render_staleness(task.read)
-    return Group(
-        *([warning] if warning is not None else []),
-        _render_fields(fields),
-        Text(),
-        render_attempts(task, now),
-    )
+    parts = (_render_fields(fields), Text(), render_attempts(task, now))
+    return Group(*parts) if warning is None else Group(warning, *parts)
 
 
 def render_attempts(task: Task, now: int) -> Table:
     """Render a task's attempts as a table."""
-    table = style.make_table(
-        "Attempts",
-        ">#",
-        "NODE",
-        ">SLOT",
-        "TOKEN",
-        "OUTCOME",
-        ">TOOK",
-        "REASON",
-        note="" if task.attempts else "none yet",
-    )
+    columns = (">#", "NODE", ">SLOT", "TOKEN", "OUTCOME", ">TOOK", "REASON")
+    table = style.make_table("Attempts", *columns, note="" if task.attempts else "none yet")
     for attempt in task.attempts:
         running = attempt.outcome is AttemptOutcome.RUNNING
         table.add_row(
@@ -251,9 +221,8 @@ def _format_active_state(attempt: Attempt) -> str:
 def _format_dependency(task: Task, dependency: Dependency) -> str:
     if dependency.id == task.job_id:
         return f"its turn in {task.job_id}"
-    return (
-        dependency.id if dependency.condition is Condition.OK else f"{dependency.id}:{dependency.condition}"
-    )
+    suffix = "" if dependency.condition is Condition.OK else f":{dependency.condition}"
+    return dependency.id + suffix
 
 
 def _format_job(task: Task) -> str | None:
@@ -265,10 +234,8 @@ def _format_job(task: Task) -> str | None:
 def render_jobs(jobs: Sequence[Job], now: int) -> Table:
     """Render the job list."""
     owner = ["OWNER"] if measure_owners(jobs) else []
-    table = style.make_table(
-        "Jobs", "ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK",
-        note="" if jobs else "none",
-    )  # fmt: skip
+    columns = ("ID", "PROGRESS", ">TASKS", ">PENDING", ">RUNNING", ">FAILED", "SUBMITTED", *owner, "TASK")
+    table = style.make_table("Jobs", *columns, note="" if jobs else "none")
     for job in jobs:
         counts = (job.total, job.pending, job.running, job.failed)
         is_cancelled = job.stopping and job.cancelled > 0 and job.ended == job.total
@@ -335,9 +302,8 @@ def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = 
 def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
     """Return the command field as a single line that can be pasted into a shell."""
     line = " ".join(_quote(from_utf8(arg)) for arg in work.args)
-    return "command" if work.kind == "shell" else "args", Segments(
-        [Segment(line), Segment.line()]
-    ) if line else None
+    label = "command" if work.kind == "shell" else "args"
+    return label, Segments([Segment(line), Segment.line()]) if line else None
 
 
 def _quote(arg: str) -> str:
@@ -407,20 +373,16 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     header = Text(f"{task.task_id} ", style="bold")
     header.append_text(style.colorize(str(task.state))).append(f"  {explanation.summary}")
     warning = style.render_staleness(explanation.read)
-    parts: list[RenderableType] = [
-        *([warning] if warning is not None else []),
-        header,
-        Text(sanitize(task.title), style="dim"),
-    ]
+    parts: list[RenderableType] = [] if warning is None else [warning]
+    parts += [header, Text(sanitize(task.title), style="dim")]
     if explanation.waits:
         parts.append(Text())
         parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(explanation.waits, start=1)]
     if explanation.nodes:
         table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")
         for node in explanation.nodes:
-            table.add_row(
-                node.node, _render_bool(node.fits), _render_bool(node.available), "; ".join(node.reasons)
-            )
+            reasons = "; ".join(node.reasons)
+            table.add_row(node.node, _render_bool(node.fits), _render_bool(node.available), reasons)
         parts += [Text(), table]
     return Group(*parts)
 
@@ -431,9 +393,8 @@ def render_reasons(explanations: Sequence[Explanation]) -> Group:
     warning = style.render_staleness(explanations[0].read)
     lines = [] if warning is None else [warning]
     for state in TaskState:
-        lines += map(
-            Text, failures.format_groups(group_failures(task for task in tasks if task.state is state))
-        )
+        groups = group_failures(task for task in tasks if task.state is state)
+        lines += map(Text, failures.format_groups(groups))
     return Group(*lines)
 
 

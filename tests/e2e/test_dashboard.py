@@ -479,7 +479,8 @@ def test_what_the_timeline_shows_about_an_election(
         f"const events = {json.dumps(events)};"
         "const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])];"
         "const leads = raft.findLeaderships(events, absences);"
-        "return { marks: raft.buildMarkers(leads, absences).map(mark => mark.text), gaps: raft.findLeaderGaps(leads) } })"
+        "return { marks: raft.buildMarkers(leads, absences).map(mark => mark.text),"
+        "gaps: raft.findLeaderGaps(leads) } })"
     )
     assert shown["marks"] == expected
     assert shown["gaps"] == [{"start": without_leader[0], "end": without_leader[1]}]

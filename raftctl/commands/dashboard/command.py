@@ -75,20 +75,12 @@ async def dashboard(
 
     await client.admin.members()  # fail fast on a wrong cluster or token
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
-    actions = (
-        {} if record is None else _build_node_actions(options, can_partition=record.options.fault_injection)
-    )
+    actions = _build_actions(options, can_partition=record.options.fault_injection) if record else {}
     is_slow = record is not None and record.options.slow
-    server = Dashboard(
-        client,
-        client.heading or client.title,
-        actions,
-        is_slow=is_slow,
-        command_prefix=options.target.command_prefix,
-    )
-    await serve_app(
-        options, port, partial(server.create_app, url=url), token_prefix="/#", open_browser=open_, url=url
-    )
+    name = client.heading or client.title
+    server = Dashboard(client, name, actions, is_slow=is_slow, command_prefix=options.target.command_prefix)
+    make_app = partial(server.create_app, url=url)
+    await serve_app(options, port, make_app, token_prefix="/#", open_browser=open_, url=url)
 
 
 def _normalize_url(url: str) -> str:
@@ -106,7 +98,7 @@ def _normalize_url(url: str) -> str:
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 
 
-def _build_node_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[str, NodeAction]:
+def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[str, NodeAction]:
     """Return the dashboard's fault injection and recovery actions for a local cluster."""
     launcher = Launcher(ClusterDirectory(options.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
@@ -129,8 +121,6 @@ def _build_node_actions(options: GlobalOptions, *, can_partition: bool) -> Mappi
         partitions.update_cuts(directory, remove=find_links(name))
 
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
-    actions: dict[str, NodeAction] = {
-        action: partial(send_signal, signum) for action, signum in signals.items()
-    }
+    actions: dict[str, NodeAction] = {name: partial(send_signal, signum) for name, signum in signals.items()}
     actions["start"] = start
     return actions | {"isolate": isolate, "heal": heal} if can_partition else actions

@@ -74,9 +74,7 @@ async def serve_app(
         suffix = f". It must lead to {local_url}" if url else " on this machine"
         output.notify(options, f"Open this address in a browser{suffix}. Ctrl-C ends the page.")
         app = make_app(actual_port, token)
-        async with (
-            background_task(_open_browser(address, app.first_request)) if open_browser else nullcontext()
-        ):
+        async with background_task(_browse(address, app.first_request)) if open_browser else nullcontext():
             await serve(app, listener)
 
 
@@ -92,7 +90,7 @@ def _listen(port: int | None) -> socket.socket:
         ) from None
 
 
-async def _open_browser(address: str, first_request: asyncio.Event) -> None:
+async def _browse(address: str, first_request: asyncio.Event) -> None:
     """Open a URL in the user's browser without exposing its token in `ps`.
 
     The browser is passed a private redirect file, which is deleted after the first request.

@@ -110,7 +110,5 @@ async def replay(
     require_web_extra()
     from raftctl.dashboard.server import create_replay_app  # requires the web extra
 
-    document = build_replay_html(messages)
-    await serve_app(
-        options, port, partial(create_replay_app, document), token_prefix="/page/", open_browser=open_
-    )
+    make_app = partial(create_replay_app, build_replay_html(messages))
+    await serve_app(options, port, make_app, token_prefix="/page/", open_browser=open_)

@@ -59,21 +59,18 @@ class _WatchState:
         notices = []
         if previous is not None:
             notices = [self._describe_leader(previous, view), _describe_quorum(previous, view)]
-            notices += [_describe_partition(view)] * (
-                views.format_partition(previous) != views.format_partition(view)
-            )
+            if (partition := views.format_partition(view)) != views.format_partition(previous):
+                notices.append(partition or "healed: every node can reach every other")
         self.last_leader = view.status.leader or self.last_leader
         return [views.render_notice(text, self.fetched_at_ms) for text in notices if text]
 
     def _describe_leader(self, previous: ClusterView, view: ClusterView) -> str:
-        old, new = previous.status.leader, view.status.leader
+        old, new, last = previous.status.leader, view.status.leader, self.last_leader
         if new == old:
             return ""
         if new is None:
             return f"{old} no longer leads, and there is no new leader yet"
-        suffix = (
-            " again" if new == self.last_leader else f" after {self.last_leader}" if self.last_leader else ""
-        )
+        suffix = " again" if new == last else f" after {last}" if last else ""
         return f"{new} leads{suffix}, term {view.status.term}"
 
 
@@ -83,10 +80,6 @@ def _describe_quorum(previous: ClusterView, view: ClusterView) -> str:
         return ""
     has_majority = new.up > new.voters // 2  # not `quorum.ok`, which is false while there is no leader
     return f"{new.up} of {new.voters} voters are up{'' if has_majority else ': no quorum'}"
-
-
-def _describe_partition(view: ClusterView) -> str:
-    return views.format_partition(view) or "healed: every node can reach every other"
 
 
 async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bool) -> None:
@@ -162,11 +155,12 @@ class _LineDisplay(_Display):
     def on_changes(self, batch: WatchBatch) -> None:
         self._print([views.render_change(change) for change in batch.changes])
         if batch.interruption is not None:
-            self._print([views.render_notice(f"{batch.interruption}: connecting to another node", now_ms())])
+            self._notify(f"{batch.interruption}: connecting to another node")
         if batch.gap:
-            self._print(
-                [views.render_notice("some changes are missing: the cluster no longer keeps them", now_ms())]
-            )
+            self._notify("some changes are missing: the cluster no longer keeps them")
+
+    def _notify(self, text: str) -> None:
+        self._print([views.render_notice(text, now_ms())])
 
     def _print(self, lines: list[Text]) -> None:
         for line in lines:
@@ -177,11 +171,11 @@ class _LineDisplay(_Display):
             self._has_header = True
             self._print([views.render_summary(self._state.view, self._state.cluster)])
             if partition := views.format_partition(self._state.view):
-                self._print([views.render_notice(partition, now_ms())])
+                self._notify(partition)
         if self._state.problem != self._last_problem:
             self._last_problem = self._state.problem
             if self._last_problem is not None:
-                self._print([views.render_notice(self._last_problem, now_ms())])
+                self._notify(self._last_problem)
         self._print(lines)
 
 
@@ -272,6 +266,5 @@ class _TerminalDisplay(_Display):
             self._size = size
             self._history.widths.clear()
         args = (state.view, self._details, self._history, state.cluster, size, now)
-        self._screen.draw(
-            Group(*render_screen(*args, age_ms=max(0, now - state.fetched_at_ms), problem=state.problem))
-        )
+        lines = render_screen(*args, age_ms=max(0, now - state.fetched_at_ms), problem=state.problem)
+        self._screen.draw(Group(*lines))
