@@ -17,7 +17,7 @@ from typing import Any
 from raftd.errors import InvalidArguments
 from raftd.tasks.pickles import Reducers, WithReducers, using
 
-_READ_ONLY_HINT = (
+_HINT = (
     "open it with mode='r' (mmap_mode='r' in np.load and joblib.load), and let the calls return their values"
 )
 
@@ -56,9 +56,7 @@ def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
     if is_result:
         return array.__reduce__()
     reason = "its file is deleted" if is_local else "the cluster is not a local one"
-    raise InvalidArguments(
-        f"calls cannot write into the memmap {path or 'without a name'}: {reason}", _READ_ONLY_HINT
-    )
+    raise InvalidArguments(f"calls cannot write into the memmap {path or 'without a name'}: {reason}", _HINT)
 
 
 def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:

@@ -251,9 +251,8 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
         pickler = CallPickler(buffer)
         pickler.dump(fn)
         data = buffer.getvalue()
-        function = function._replace(
-            contents=contents, data=data[:2] + _strip_header(data)[:-1], memo=pickler.memo
-        )
+        data = data[:2] + _strip_header(data)[:-1]
+        function = function._replace(contents=contents, data=data, memo=pickler.memo)
     _FunctionCache.last = function
     return function
 

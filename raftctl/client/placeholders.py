@@ -15,18 +15,15 @@ from raftd.scheduler.state.file_names import from_utf8
 from raftd.scheduler.state.model import MAX_KIND_CHARS, ArraySpec
 from raftd.scheduler.state.placeholders import MODIFIERS, fill, format_values, placeholder_regex, placeholders
 
+# Re-exported from raftd for the rest of raftctl.
 __all__ = [
     "MAX_KIND_CHARS",
     "MODIFIERS",
     "fill",
-    "find_placeholders",
     "format_values",
     "from_utf8",
     "placeholder_regex",
     "placeholders",
-    "reject_path_traversal",
-    "validate_braces",
-    "validate_separators",
 ]
 
 _PREFIXED_SYNTAX = (
@@ -79,11 +76,8 @@ _LITERAL_HINT = "to pass it on unchanged, add --literal-braces (SDK and JSON: li
 def find_placeholders(texts: Sequence[str], names: tuple[str, ...]) -> dict[str, tuple[str, str]]:
     """Return the `placeholders` for these parameter names that occur in any of the strings."""
     definitions = placeholders(names)
-    return {
-        placeholder: definitions[placeholder]
-        for text in texts
-        for placeholder in placeholder_regex(tuple(definitions)).findall(text)
-    }
+    pattern = placeholder_regex(tuple(definitions))
+    return {match: definitions[match] for text in texts for match in pattern.findall(text)}
 
 
 def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
@@ -108,9 +102,8 @@ def validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
 def _find_unknown_braces(text: str, names: tuple[str, ...]) -> Iterator[tuple[int, int]]:
     """Yield the spans of brace pairs that are not on the allowlist, innermost first, and of half placeholders."""
     open_braces: list[re.Match[str]] = []
-    for token in re.finditer(
-        r"""\\[{}]|(?<!\\)"[{}]"(?![,:}\w])|\{|\}""", text
-    ):  # skips \{ and the string "{"
+    # The pattern skips \{ and the string "{".
+    for token in re.finditer(r"""\\[{}]|(?<!\\)"[{}]"(?![,:}\w])|\{|\}""", text):
         if token[0] == "{":
             open_braces.append(token)
         elif token[0] == "}" and open_braces:

@@ -50,18 +50,11 @@ NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["c
 SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
 NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadLogResponse)
 _RAFT_EVENT = ProtoMapper(
-    n.RaftEvent,
-    admin_pb2.RaftEvent,
-    only_record=["node", "started_at_ms", "at_ms"],
-    only_message=["time_us"],
+    n.RaftEvent, admin_pb2.RaftEvent, only_record=["node", "started_at_ms", "at_ms"], only_message=["time_us"]
 )
 
-_ENCODING_ERRORS = (
-    AttributeError,
-    KeyError,
-    TypeError,
-    ValueError,
-)  # a value does not fit its field
+# Raised when a value does not fit its protobuf field.
+_ENCODING_ERRORS = (AttributeError, KeyError, TypeError, ValueError)
 
 
 _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
@@ -201,9 +194,7 @@ def decode_reply(reply: pb.SubmitReply) -> m.Accepted | Exception:
     accepted = reply.accepted
     task_ids: tuple[str, ...] = ()
     if count := accepted.task_count:
-        task_ids = tuple(
-            [f"t{number}" for number in range(accepted.first_task_id, accepted.first_task_id + count)]
-        )
+        task_ids = tuple([f"t{i}" for i in range(accepted.first_task_id, accepted.first_task_id + count)])
     revived: tuple[str, ...] = ()
     if count := accepted.revived_count:
         revived = tuple([f"t{accepted.first_revived_id + offset}" for offset in range(count)])
@@ -245,9 +236,8 @@ def decode_affected(reply: pb.Affected) -> m.Affected:
 
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:
     """Decode the number of purged records, and the errors for those that were not purged."""
-    return m.Purged(
-        message.purged_count, tuple((item.id, decode_refusal(item.refusal)) for item in message.refused)
-    )
+    errors = tuple((item.id, decode_refusal(item.refusal)) for item in message.refused)
+    return m.Purged(message.purged_count, errors)
 
 
 def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
@@ -316,9 +306,7 @@ def decode_raft_event(
     message: admin_pb2.RaftEvent, response: admin_pb2.WatchRaftResponse, shift_ms: float
 ) -> n.RaftEvent:
     """Decode a Raft event from `response`, adding `shift_ms` to its timestamp to correct for clock skew."""
+    at_ms = message.time_us / 1000 + shift_ms
     return _RAFT_EVENT.from_message(
-        message,
-        node=response.node,
-        started_at_ms=response.started_at_ms,
-        at_ms=message.time_us / 1000 + shift_ms,
+        message, node=response.node, started_at_ms=response.started_at_ms, at_ms=at_ms
     )

@@ -18,41 +18,20 @@ from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import ArrayRange, BlobRef, Task
 from raftctl.errors import attach_filename
 from raftd.base.replacing import replacing
-from raftd.scheduler.state.file_names import (
-    INLINE_BYTES,
-    PROJECT,
-    STDIN,
-    files_for,
-    name_for_index,
-    without_index,
-)
+from raftd.scheduler.state.file_names import PROJECT, name_for_index, without_index
 from raftd.scheduler.state.model import MAX_FILES
 from raftd.scheduler.state.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
     TASK_DIR,
     archive_entries,
     check_name,
-    check_pattern,
-    input_files,
     iter_files,
-    list_special_files,
     pack,
     reject_special_file,
     unpack_to,
 )
 
-__all__ = [
-    "INLINE_BYTES",
-    "PROJECT",
-    "STDIN",
-    "FileTransfers",
-    "check_pattern",
-    "files_for",
-    "glob_paths",
-    "input_files",
-    "list_special_files",
-    "resolve_inputs",
-]
+_Paths = Iterable[str | os.PathLike[str]]
 
 _EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 
@@ -164,11 +143,11 @@ class FileTransfers(BlobStore):
             return path
 
         targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-        keep_local = destination.keep_if_edited if destination.preserve_edits else None
+        keep = destination.keep_if_edited if destination.preserve_edits else None
         # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
         for name in sorted(targets, key=lambda name: not name.endswith("/")):
             with task_error_context(task.task_id):
-                await self._download(task, name, targets[name], prepare, keep_local)
+                await self._download(task, name, targets[name], prepare, keep)
         return list(targets.values())
 
     async def _download(
@@ -177,10 +156,10 @@ class FileTransfers(BlobStore):
         name: str,
         target: Path,
         prepare: Callable[[str], Path | None],
-        keep_local: Callable[[Path, str], bool] | None,
+        keep: Callable[[Path, str], bool] | None,
     ) -> None:
         ref = task.output_files[name]
-        if keep_local and not name.endswith("/") and await asyncio.to_thread(keep_local, target, ref.digest):
+        if keep and not name.endswith("/") and await asyncio.to_thread(keep, target, ref.digest):
             return
         await self.blob_stat(ref.digest)  # for its error, which explains why a blob is missing
         await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
@@ -193,9 +172,7 @@ class FileTransfers(BlobStore):
                 await self._receive(ref, archive)
                 archive.flush()
             prefix, label = name.removeprefix(TASK_DIR), f"the directory {name!r} of {task.task_id}"
-            await asyncio.to_thread(
-                unpack_to, archive, lambda entry: prepare(prefix + entry), label, keep_local
-            )
+            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label, keep)
 
 
 @contextmanager
@@ -233,9 +210,7 @@ def list_project_files(directory: Path) -> dict[str, Path]:
     return {name: directory / name for name in names if (directory / name).is_file()}
 
 
-def resolve_inputs(
-    paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None = None
-) -> dict[str, Path]:
+def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, Path]:
     """Return the local input paths, keyed by their names in the task. Directory names end with ``/``.
 
     In a job array, a path may contain ``{}`` for the array index. Such a file goes only to the task with that index,
@@ -264,9 +239,7 @@ def resolve_inputs(
     return inputs
 
 
-def _expand_paths(
-    paths: Iterable[str | os.PathLike[str]], array: ArrayRange | None
-) -> Iterator[tuple[int | None, str]]:
+def _expand_paths(paths: _Paths, array: ArrayRange | None) -> Iterator[tuple[int | None, str]]:
     """Expand placeholders, yielding ``(index, path)`` per array task, or ``(None, path)`` for a shared path."""
     for path_like in paths:
         path = os.fspath(path_like)

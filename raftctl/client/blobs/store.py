@@ -21,7 +21,7 @@ from raftd.pb import blobs_pb2 as pb
 from raftd.tasks.files import reject_special_file
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_CHECK_HINT = "raftctl blob list"  # shows whether a change with an unknown outcome took effect
+_HINT = "raftctl blob list"  # shows whether a change with an unknown outcome took effect
 
 
 @validate_methods()
@@ -169,7 +169,7 @@ class BlobStore:
             BlobNotFound: the blob does not exist.
         """
         request = pb.NameBlobRequest(name=name, digest=digest)
-        response = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _CHECK_HINT)
+        response = await self._router.call_once(lambda s: s.blobs.Name, request, self._timeout_s, _HINT)
         return BlobRef(response.blob.digest, response.blob.size_bytes)
 
     async def blob_remove(self, *blobs: str) -> int:
@@ -183,12 +183,9 @@ class BlobStore:
             BlobNotFound: a name does not exist.
         """
         digests = [blob for blob in blobs if _DIGEST.fullmatch(blob)]
-        request = pb.RemoveBlobsRequest(
-            digests=digests, names=[blob for blob in blobs if blob not in digests]
-        )
-        response = await self._router.call_once(
-            lambda s: s.blobs.Remove, request, self._timeout_s, _CHECK_HINT
-        )
+        names = [blob for blob in blobs if blob not in digests]
+        request = pb.RemoveBlobsRequest(digests=digests, names=names)
+        response = await self._router.call_once(lambda s: s.blobs.Remove, request, self._timeout_s, _HINT)
         return response.removed_count
 
     async def blob_verify(self, blob: str) -> dict[str, bool]:
@@ -212,9 +209,8 @@ class BlobStore:
             try:
                 if (address := self._router.nodes.address_of(holder)) is None:
                     raise errors.NodeUnreachable(f"the address of {holder} is not known")
-                async for response in self._router.download(
-                    address, lambda s: s.blobs.Verify, request, self._timeout_s
-                ):
+                responses = self._router.download(address, lambda s: s.blobs.Verify, request, self._timeout_s)
+                async for response in responses:
                     intact[holder] = response.was_intact
             except (errors.BlobNotFound, errors.Unavailable) as error:
                 failure = failure or error
@@ -229,11 +225,5 @@ class BlobStore:
 
 def _decode_stat(message: pb.StatBlobResponse) -> BlobStat:
     blob = BlobRef(message.blob.digest, message.blob.size_bytes)
-    return BlobStat(
-        blob,
-        tuple(message.holders),
-        message.local,
-        tuple(message.names),
-        message.user_count,
-        tuple(message.task_ids),
-    )
+    holders, names, task_ids = tuple(message.holders), tuple(message.names), tuple(message.task_ids)
+    return BlobStat(blob, holders, message.local, names, message.user_count, task_ids)

@@ -19,6 +19,8 @@ from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb
 from raftd.wire.stream import upload
 
+_Frames = AsyncGenerator[pb.GetBlobResponse, None]
+
 DIRECT_READ_BYTES = 256 * 1024
 """Above this size, it pays to look up the replicas: any other node would have to fetch and store the blob first."""
 STAT_TIMEOUT_S = 1.0
@@ -97,13 +99,7 @@ class Transfers:
             return {}
         return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.holders)), 1)
 
-    async def _write(
-        self,
-        frames: AsyncGenerator[pb.GetBlobResponse, None],
-        file: BinaryIO,
-        failover: Failover,
-        max_bytes: float,
-    ) -> str:
+    async def _write(self, frames: _Frames, file: BinaryIO, failover: Failover, max_bytes: float) -> str:
         """Overwrite the file with the frames. Return their digest, or an empty string if they exceed `max_bytes`."""
         file.seek(0)
         file.truncate()
@@ -132,9 +128,8 @@ class Transfers:
         full_nodes: set[str] = set()
         while True:
             try:
-                return await self._put_to(
-                    await self._next_member(failover), header, file, failover, timeout_s
-                )
+                address = await self._next_member(failover)
+                return await self._put_to(address, header, file, failover, timeout_s)
             except errors.Unavailable as error:
                 if isinstance(error, errors.DiskFull):
                     full_nodes.add(failover.address)

@@ -86,15 +86,13 @@ class MainTracker:
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
         definitions: dict[str, tuple[bytes, str]] = {}
         code: dict[str, object] = {}
-        previous = self._program
+        cached = self._program
         for name, value in dict(variables).items():
             if name in excluded_names:
                 continue
             is_code = isinstance(value, FunctionType | type)
             is_cached = is_code and self._code.get(name) is value
-            data = (
-                (previous.definitions[name], previous.stamps[name]) if is_cached else dump_definition(value)
-            )
+            data = (cached.definitions[name], cached.stamps[name]) if is_cached else dump_definition(value)
             if data is not None:
                 definitions[name] = data
                 if is_code:

@@ -65,9 +65,8 @@ class ModuleTracker:
             if not self._version:
                 self._hook_autoreload()
             self._module_count = len(sys.modules)
-            self._loaded = {
-                name: (module, _get_spec(module)) for name, module in own_modules(sys.modules).items()
-            }
+            modules = own_modules(sys.modules)
+            self._loaded = {name: (module, _get_spec(module)) for name, module in modules.items()}
             files = {_source_file(module): (module, spec) for module, spec in self._loaded.values()}
             for file, (module, spec) in files.items():
                 if file in self._specs:
@@ -90,9 +89,7 @@ class ModuleTracker:
 
     def _hook_autoreload(self) -> None:
         """Detect in-place patches by ``%autoreload``, which keep the module spec and fire no IPython event."""
-        if getattr(sys.modules.get("IPython"), "version_info", ()) < (
-            9,
-        ):  # older versions reload whole modules
+        if getattr(sys.modules.get("IPython"), "version_info", ()) < (9,):  # no in-place patches
             return
         try:
             reloader = import_module("IPython.extensions.deduperreload.deduperreload").DeduperReloader
@@ -141,11 +138,8 @@ class ModuleTracker:
                 )
             self._files[name] = path
             self._read(str(path))
-        contents = {
-            name: self._contents[str(path)]
-            for name, path in self._files.items()
-            if str(path) in self._contents
-        }
+        paths = {name: str(path) for name, path in self._files.items()}
+        contents = {name: self._contents[path] for name, path in paths.items() if path in self._contents}
         data = encode_modules(contents) if contents else b""
         self._archive = (self._version, digest_of(data) if data else "", data)
         return self._archive[1:]

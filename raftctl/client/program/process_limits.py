@@ -11,8 +11,8 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 _LIMITS = {
-    name: limit_id
-    for name, limit_id in vars(resource).items()
+    name: rlimit
+    for name, rlimit in vars(resource).items()
     # Slots use RLIMIT_RTTIME themselves.
     if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME"
 }
@@ -38,9 +38,7 @@ class ProcessLimits(NamedTuple):
 
 def process_limits() -> ProcessLimits:
     """Return this process's umask and resource limits."""
-    return ProcessLimits(
-        _get_umask(), {name: resource.getrlimit(limit_id) for name, limit_id in _LIMITS.items()}
-    )
+    return ProcessLimits(_get_umask(), {name: resource.getrlimit(rlimit) for name, rlimit in _LIMITS.items()})
 
 
 def _get_umask() -> int:

@@ -124,7 +124,7 @@ class _Options(Record):
 _DEFAULTS = _Options()
 
 
-def _normalize_option(name: str, value: Any) -> Any:
+def _normalize(name: str, value: Any) -> Any:
     """Convert a user-supplied value to the type of its `_Options` field.
 
     Raises:
@@ -164,9 +164,7 @@ def _extract_options(submission: Submission) -> _Options:
             f"a task with input or output files runs in its own directory, not in {cwd}",
             "leave out --cwd (in Python: cwd)",
         )
-    values = {
-        name: _normalize_option(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")
-    }
+    values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
     return _Options(kind, **values)
 
 
@@ -180,19 +178,15 @@ def _needs_runtime_env(submission: Submission) -> bool:
 def _needs_private_directory(submission: Submission) -> bool:
     """Return whether file staging forces a task into a private directory on every node."""
     files = submission.files
-    return (
-        bool(submission.outputs)
-        or PROJECT in files
-        or (submission.kind == "shell" and bool(input_files(files) or submission.inputs))
-    )
+    stages_inputs = submission.kind == "shell" and bool(input_files(files) or submission.inputs)
+    return stages_inputs or bool(submission.outputs) or PROJECT in files
 
 
 def runtime_env_digest(submission: Submission, directory: str) -> str:
     """Compute `Task.surroundings_digest` for a submission with this working directory."""
     directory = "" if _needs_private_directory(submission) else directory and os.path.realpath(directory)
-    env = sorted(
-        item for item in submission.env.items() if item[0] != SHELL_VARIABLE
-    )  # the shell is inherited
+    # The shell is inherited, so it is not part of the digest.
+    env = sorted(item for item in submission.env.items() if item[0] != SHELL_VARIABLE)
     salt = submission.name
     return ":".join(digest_of(ascii((salt, item)).encode())[:16] if item else "" for item in (directory, env))
 
@@ -291,7 +285,7 @@ class RuntimeEnv:
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
         """
-        changes = {name: _normalize_option(name, value) for name, value in changes.items()}
+        changes = {name: _normalize(name, value) for name, value in changes.items()}
         variant = RuntimeEnv(self._state_dir, self._cluster, replace(self._options, **changes))
         variant._add_directory(Surroundings())  # raises InvalidRequest if the directory does not exist
         return variant
@@ -426,9 +420,8 @@ class RuntimeEnv:
         if self._options.kind != "python" and spec == Surroundings(with_node_env=True):
             return PackedEnv()  # nothing to send
         # Nested calls inherit their parent's reload counter.
-        reloads = os.environ.get(RELOADS_VARIABLE, "") + (
-            f"{MODULE_TRACKER.reloads:06}" if MODULE_TRACKER.reloads else ""
-        )
+        reload_count = MODULE_TRACKER.reloads
+        reloads = os.environ.get(RELOADS_VARIABLE, "") + (f"{reload_count:06}" if reload_count else "")
         if reloads and self._options.kind == "python":
             names[RELOADS_VARIABLE] = reloads
         key, blob = encrypt(spec)
@@ -450,9 +443,8 @@ class RuntimeEnv:
         env = _inherited_variables(options.inherit_env, inherit_all=self.is_local)
         if self.is_local and self._cluster:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
-        spec = Surroundings(
-            env=env | overrides, with_node_env=not self.is_local, further_env=tuple(task_envs)
-        )
+        env |= overrides
+        spec = Surroundings(env=env, with_node_env=not self.is_local, further_env=tuple(task_envs))
         self._add_directory(spec)
         if self.is_local or spec.cwd:
             spec.encoding = sys.getfilesystemencoding()
@@ -476,9 +468,8 @@ class RuntimeEnv:
             ) from None
         if self.is_local or cwd or _is_shared(status.st_dev):
             # A task may submit from its private directory, which the node deletes when that task finishes.
-            is_persistent = self._state_dir is not None and not directory.is_relative_to(
-                self._state_dir.resolve()
-            )
+            state_dir = self._state_dir
+            is_persistent = state_dir is not None and not directory.is_relative_to(state_dir.resolve())
             spec.cwd, spec.cwd_required = str(directory), bool(cwd) or is_persistent
             # The inode lets a node verify that the path refers to the same directory. It is omitted for an explicit cwd
             # on a remote cluster, where any directory with that path will do.

@@ -75,10 +75,8 @@ class ClusterView(Record):
     @property
     def lacking_blobs(self) -> str:
         """A summary such as ``1 blob lost, 3 blobs with too few copies``; empty if all blobs are fully replicated."""
-        counts = {
-            "lost": self.status.lost_blobs,
-            "with too few copies": self.status.blobs_with_too_few_copies,
-        }
+        status = self.status
+        counts = {"lost": status.lost_blobs, "with too few copies": status.blobs_with_too_few_copies}
         return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 
     @property
@@ -142,9 +140,8 @@ async def view_cluster(
     router.nodes.learn_from(status)
     await prober.query_new()
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
-    await prober.query_workers(
-        [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
-    )
+    workers = [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
+    await prober.query_workers(workers)
     absent = {name: reason for name, reason in prober.absent.items() if name not in prober.infos}
     pool_workers = {row.name for row in status.nodes if row.is_in_pool}
     unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
@@ -152,15 +149,9 @@ async def view_cluster(
         # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
-    return ClusterView(
-        _discount_absent(_merge_infos(status, prober.infos), absent),
-        prober.infos,
-        unreachable,
-        problem,
-        tuple(sorted(prober.cuts)),
-        absent,
-        prober.clocks_ahead_ms,
-    )
+    status = _discount_absent(_merge_infos(status, prober.infos), absent)
+    cuts = tuple(sorted(prober.cuts))
+    return ClusterView(status, prober.infos, unreachable, problem, cuts, absent, prober.clocks_ahead_ms)
 
 
 def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
@@ -186,12 +177,8 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
     leader = best.leader if best.leader in infos else None  # ignore an unreachable leader
     voters = [node for node in best.nodes if node.role == "voter"]
     up = sum(1 for node in voters if node.name in infos)
-    return replace(
-        best,
-        leader=leader,
-        quorum=Quorum(len(voters), up, leader is not None and up > len(voters) // 2),
-        read=replace(best.read, stale=True),
-    )
+    quorum = Quorum(len(voters), up, leader is not None and up > len(voters) // 2)
+    return replace(best, leader=leader, quorum=quorum, read=replace(best.read, stale=True))
 
 
 def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
@@ -213,9 +200,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
 
 def _discount_absent(status: Status, absent: Mapping[str, str]) -> Status:
     """Subtract voters whose processes are down or paused from the quorum, before the leader detects it."""
-    absent_count = sum(
-        1 for node in status.nodes if node.role == "voter" and node.reachable and node.name in absent
-    )
+    absent_count = sum(row.role == "voter" and row.reachable and row.name in absent for row in status.nodes)
     if status.read.stale or not absent_count:
         return status
     voters, up = status.quorum.voters, status.quorum.up - absent_count

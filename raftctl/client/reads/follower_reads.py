@@ -66,9 +66,7 @@ class FollowerReads:
         failover = Failover(self._router, prefer="follower", avoid=self._leaderless)
         while True:
             try:
-                async with contextlib.aclosing(
-                    self._stream_batches(await failover.next(), next_index)
-                ) as batches:
+                async with contextlib.aclosing(self._stream(await failover.next(), next_index)) as batches:
                     async for batch in batches:
                         next_index = max(next_index, batch.next_index)
                         failover.progress(next_index)
@@ -76,7 +74,7 @@ class FollowerReads:
             except errors.Unavailable as error:
                 await failover.on_failure(error)
 
-    async def _stream_batches(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
         """Yield batches from one node.
 
         Raises:
@@ -95,24 +93,20 @@ class FollowerReads:
                     self._leaderless[address] += 1
                     raise errors.NoLeader(f"{name} knows no leader")
                 else:
-                    await self._router.ensure_reachable(
-                        address, timeouts.STREAM_IDLE_S, ttl_s=timeouts.STREAM_IDLE_S
-                    )
+                    await self._router.ensure_up(address, timeouts.STREAM_IDLE_S, timeouts.STREAM_IDLE_S)
         raise errors.NodeUnreachable(f"{name} has ended the stream")
 
     async def call(self, rpc: UnaryRpc[Req, Res], request: Req) -> Res:
         """Send a stale read request. Raises NodeUnreachable if no node is reachable."""
         # Fail fast: the caller displays the error and retries.
-        failover = Failover(
-            self._router, 2 * timeouts.INITIAL_RPC_S, rounds=3, prefer="follower", avoid=self._leaderless
-        )
+        total_s = 2 * timeouts.INITIAL_RPC_S
+        failover = Failover(self._router, total_s, rounds=3, prefer="follower", avoid=self._leaderless)
         try:
             while True:
                 try:
                     address = await failover.next()
-                    return await self._router.call_node(
-                        address, rpc, request, min(failover.remaining_s, failover.rpc_s)
-                    )
+                    timeout_s = min(failover.remaining_s, failover.rpc_s)
+                    return await self._router.call_node(address, rpc, request, timeout_s)
                 except errors.Unavailable as error:
                     await failover.on_failure(error)
         except errors.NodeUnreachable as error:

@@ -116,9 +116,8 @@ async def _receive(router: Router, address: str, failover: Failover) -> AttemptH
     texts: list[str] = []
     next_index = 0
     request, idle_s = pb.ListAttemptsRequest(), min(failover.remaining_s, failover.rpc_s)
-    async with aclosing(
-        router.download(address, lambda s: s.scheduler.ListAttempts, request, idle_s)
-    ) as responses:
+    responses = router.download(address, lambda s: s.scheduler.ListAttempts, request, idle_s)
+    async with aclosing(responses):
         async for response in responses:
             for name, column in columns.items():
                 column.extend(getattr(response, name))

@@ -51,9 +51,7 @@ class RaftWatcher:
         await probe.discover_members(self._router, self._timeout_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
         if not self._last_numbers:
-            rejections = (
-                error for error in self._errors.values() if not isinstance(error, errors.Unavailable)
-            )
+            rejections = (exc for exc in self._errors.values() if not isinstance(exc, errors.Unavailable))
             raise next(rejections, diagnosis.unreachable_error(self._router))
         yield self._flush()
         readers: dict[str, asyncio.Task[None]] = {}
@@ -123,11 +121,8 @@ class RaftWatcher:
         last_number = self._last_numbers.get((node, start))
         if last_number is None and response.since_us:
             self._known_since_ms[node] = response.since_us / 1000 + shift_ms
-        events = [
-            wire.decode_raft_event(event, response, shift_ms)
-            for event in response.events
-            if event.number > (last_number or 0)
-        ]
+        messages = (message for message in response.events if message.number > (last_number or 0))
+        events = [wire.decode_raft_event(message, response, shift_ms) for message in messages]
         self._last_numbers[node, start] = events[-1].number if events else last_number or 0
         self._events += events
         if events:

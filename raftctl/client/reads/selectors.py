@@ -84,10 +84,8 @@ class Resolution(Record):
         """The warning to show when only `newest` is used; empty if nothing would be skipped."""
         others = [ident for ident in self.others if self.name and ident not in self.ignored]
         listing = " ".join(others[:5]) + " ..." * (len(others) > 5)
-        return (
-            listing
-            and f"{self.name} means only {self.newest} here; also unfinished with this name: {listing}"
-        )
+        warning = f"{self.name} means only {self.newest} here; also unfinished with this name: {listing}"
+        return warning if others else ""
 
 
 async def resolve(
@@ -118,9 +116,8 @@ async def resolve(
             raise InvalidRequest("the id of a task or job is empty", "t17, j3, last, or a name")
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
-            resolutions.append(
-                await (_resolve_last_job if prefer_jobs else _resolve_last)(client, stale=stale)
-            )
+            resolve_last = _resolve_last_job if prefer_jobs else _resolve_last
+            resolutions.append(await resolve_last(client, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
         elif latest := await find_newest(
@@ -129,10 +126,9 @@ async def resolve(
             resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
         elif latest := await find_newest(client, selector, "", runs=runs, stale=stale):
             if own:
-                message = (
-                    f"you have nothing with the name {selector!r}; {get_id(latest)} belongs to another owner"
-                )
-                raise UnknownName(message, f"its id, if you are an operator: {get_id(latest)}")
+                ident = get_id(latest)
+                message = f"you have nothing with the name {selector!r}; {ident} belongs to another owner"
+                raise UnknownName(message, f"its id, if you are an operator: {ident}")
             resolutions.append(await _resolve_name(client, latest, runs=runs, stale=stale))
         elif "," in selector:
             resolutions += await resolve(
@@ -197,7 +193,7 @@ async def find_newest(
     min_number = 0 if candidate is None or _is_retry_in_array(candidate) else parse_id(candidate.task_id)
     async with aclosing(client.jobs(owner=owner, newest_first=True, limit=MAX_JOBS, stale=stale)) as jobs:
         async for job in jobs:
-            if _last_task_number(job) < min_number:
+            if _last_number(job) < min_number:
                 break
             if job.name == name:
                 return job
@@ -218,38 +214,34 @@ def _submission_id(task: Task) -> str:
 async def _resolve_name(client: TaskReader, latest: Task | Job, *, runs: bool, stale: bool) -> Resolution:
     """Build a name's resolution from its newest submission and all unfinished work with that name."""
     name, owner, ident = latest.name, latest.owner, get_id(latest)
-    tasks = [item async for item in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
-    jobs = [
-        item async for item in client.jobs(unfinished=True, owner=owner, stale=stale) if item.name == name
-    ]
+    tasks = [task async for task in client.tasks(name=name, owner=owner, states=_UNFINISHED, stale=stale)]
+    jobs = [job async for job in client.jobs(unfinished=True, owner=owner, stale=stale) if job.name == name]
     just_finished = set(filter(is_job, map(_submission_id, tasks))) - set(map(get_id, jobs))
     jobs += [await client.job(job_id, stale=stale) for job_id in just_finished]
     if runs:
-        tasks = [item for item in tasks if item.schedule is None]
+        tasks = [task for task in tasks if task.schedule is None]
         if isinstance(latest, Task) and latest.schedule is not None:
             is_new = latest.schedule.last_run is None and (tasks or jobs)
             ident = get_id((tasks or jobs)[-1]) if is_new else last_run_id(latest)
     else:  # a manual run with the same name does not shadow the schedule
-        ident = next((item.task_id for item in tasks if item.schedule is not None), ident)
+        ident = next((task.task_id for task in tasks if task.schedule is not None), ident)
     standalone, superseded = await _split_by_job(client, tasks, jobs, ident, stale=stale)
     items: list[Task | Job] = [*jobs, *standalone]
-    items.sort(key=_last_task_number)
+    items.sort(key=_last_number)
     others = [item for item in items if get_id(item) != ident and get_id(item) not in superseded]
-    now, finished_ms = now_ms(latest.read), latest.finished_at_ms
+    now, finished_ms = now_ms(latest.read), latest.finished_at_ms or 0
+    is_old = finished_ms and now - finished_ms > AGE_WARNING_MS and ident == get_id(latest)
+    # Cancel running work last, because that frees slots, and newer work first, because it may depend on older work.
+    items.sort(key=lambda item: (_is_running(item), -_last_number(item)))
     return Resolution(
         ident,
         tuple(map(get_id, others)),
         name,
         owner,
-        # Cancel running work last, because that frees slots, and newer work first, because it may depend on older work.
-        unfinished=tuple(
-            map(get_id, sorted(items, key=lambda item: (_is_running(item), -_last_task_number(item))))
-        ),
+        unfinished=tuple(map(get_id, items)),
         ignored=frozenset(get_id(item) for item in others if _is_cancelled(item)),
-        last_task=_last_task_number(latest),
-        age=format_age(finished_ms, now)
-        if finished_ms and now - finished_ms > AGE_WARNING_MS and ident == get_id(latest)
-        else "",
+        last_task=_last_number(latest),
+        age=format_age(finished_ms, now) if is_old else "",
     )
 
 
@@ -266,23 +258,19 @@ async def _split_by_job(
         return [], set()
     unfinished, remaining = {task.task_id for task in tasks}, {}
     for job in jobs:
-        remaining[job.job_id] = unfinished.intersection(
-            await client.current_task_ids(job.job_id, stale=stale)
-        )
+        task_ids = await client.current_task_ids(job.job_id, stale=stale)
+        remaining[job.job_id] = unfinished.intersection(task_ids)
         for task_id in remaining[job.job_id]:
             if parse_id(task_id) >= job.first_task_id:  # cancelling a job spares the tasks it reuses
                 standalone.pop(task_id, None)
-    return [*standalone.values()], {
-        job_id for job_id, ids in remaining.items() if ids and ids <= remaining.get(latest, set())
-    }
+    superseded = {job_id for job_id, ids in remaining.items() if ids and ids <= remaining.get(latest, set())}
+    return [*standalone.values()], superseded
 
 
-def _last_task_number(item: Task | Job) -> int:
-    return (
-        parse_id(item.task_id)
-        if isinstance(item, Task)
-        else item.first_task_id + item.total - item.reused_count - 1
-    )
+def _last_number(item: Task | Job) -> int:
+    if isinstance(item, Task):
+        return parse_id(item.task_id)
+    return item.first_task_id + item.total - item.reused_count - 1
 
 
 def _is_running(item: Task | Job) -> bool:
@@ -305,10 +293,8 @@ BatchOperation = Callable[[Sequence[str]], Awaitable[Iterable[Affected]]]
 async def apply_to(client: TaskReader, selectors: Iterable[str], send: BatchOperation) -> list[Affected]:
     """Apply an operation to the selected work. For a name, skip finished work unless all of it has finished."""
     resolutions = await resolve(client, selectors, own=True)
-    replies = await _send_all(
-        [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids], send
-    )
-    return list(replies.values())
+    ids = [ident for item in resolutions for ident in item.unfinished[::-1] or item.ids]
+    return list((await _send_all(ids, send)).values())
 
 
 async def cancel(
@@ -370,9 +356,8 @@ class WaitSet:
         """Return the selected ids on the first call, and afterwards those newly submitted under the same names."""
         while True:
             with suppress(Unavailable):  # waits outlast outages; reads fail slowly, so no backoff is needed
-                updates = [
-                    await self._refresh(item) for item in self._resolutions if item.name or not self._started
-                ]
+                active = (item for item in self._resolutions if item.name or not self._started)
+                updates = [await self._refresh(resolution) for resolution in active]
                 break
         self._resolutions, self._started = [resolution for resolution, _ in updates], True
         targets: dict[str, bool] = {}
@@ -402,9 +387,8 @@ class WaitSet:
         ids = [ident for ident in resolution.unfinished if is_job(ident) and ident in resolution.ids]
         if isinstance(latest, Job) and resolution.last_task > previous.last_task:
             ids.append(latest.job_id)
-        async with aclosing(
-            client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
-        ) as tasks:
+        tasks = client.tasks(name=name, owner=owner, without_runs=True, newest_first=True)
+        async with aclosing(tasks):
             async for task in tasks:  # includes tasks that were submitted and failed during the last round
                 if parse_id(task.task_id) <= previous.last_task:
                     break
@@ -425,15 +409,15 @@ class WaitSet:
 def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     """Return the ids in a range, which may be a single id."""
     prefix = match[1] or match[3] or default_prefix
-    first, final = int(match[2]), int(match[4] or match[2])
+    first, stop = int(match[2]), int(match[4] or match[2])
     example = f"{prefix}3-{prefix}9"
     if match[3] not in (None, "", prefix):
         raise InvalidRequest(f"{match[0]} must be a range of either tasks or jobs", example)
-    if not 0 <= final - first < MAX_RANGE:
+    if not 0 <= stop - first < MAX_RANGE:
         raise InvalidRequest(
             f"{match[0]} must begin with the lower number and have at most {MAX_RANGE} ids", example
         )
-    return [f"{prefix}{number}" for number in range(first, final + 1)]
+    return [f"{prefix}{number}" for number in range(first, stop + 1)]
 
 
 async def _resolve_last(client: TaskReader, *, stale: bool) -> Resolution:

@@ -29,7 +29,7 @@ IDLE_WAKEUP_S = 60.0
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
 
-FAILOVER_ROUNDS = 4
+ROUNDS = 4
 """How many times each node is tried."""
 
 CONSUME_ROUNDS = 60
@@ -64,9 +64,9 @@ class OutputCursor:
         if overlap >= size:
             return None
         self._offsets[chunk.stream] = chunk.offset + size
-        omitted_bytes = max(chunk.left_out_bytes - overlap, 0)
+        omitted = max(chunk.left_out_bytes - overlap, 0)
         return replace(
-            chunk, data=chunk.data[overlap:], offset=chunk.offset + overlap, left_out_bytes=omitted_bytes
+            chunk, data=chunk.data[overlap:], offset=chunk.offset + overlap, left_out_bytes=omitted
         )
 
 
@@ -80,16 +80,12 @@ async def read_output(
         Unavailable: no node can serve it.
     """
     cursor, failures = OutputCursor(), 0
-    failover = Failover(
-        router,
-        rounds=CONSUME_ROUNDS if request.consume else FAILOVER_ROUNDS,
-        backoff=ExponentialBackoff(*BACKOFF_RANGE_S),
-    )
+    rounds = CONSUME_ROUNDS if request.consume else ROUNDS
+    failover = Failover(router, rounds=rounds, backoff=ExponentialBackoff(*BACKOFF_RANGE_S))
     while True:
         try:
-            async with contextlib.aclosing(
-                _read_from(router, await failover.next(), request, cursor)
-            ) as chunks:
+            chunks = _read_from(router, await failover.next(), request, cursor)
+            async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
                     failures = 0
                     failover.restart()
@@ -118,9 +114,7 @@ async def _read_from(
                 if (chunk := cursor.advance(wire.LOG_CHUNK.from_message(message))) is not None:
                     yield chunk
             read_bytes = sum(cursor.offsets())
-            if request.consume and read_bytes - confirmed_bytes >= (
-                CONFIRM_BYTES if message is not None else 1
-            ):
+            if request.consume and read_bytes - confirmed_bytes >= (1 if message is None else CONFIRM_BYTES):
                 await _confirm(router, address, request, cursor)
                 confirmed_bytes = read_bytes
     if request.consume and sum(cursor.offsets()) > confirmed_bytes:
@@ -133,9 +127,6 @@ async def _confirm(router: Router, address: str, request: pb.LogsRequest, cursor
     """Confirm the delivered offsets to the node that runs the attempt."""
     stdout_bytes, stderr_bytes = cursor.offsets()
     confirmation = pb.ConfirmOutputRequest(
-        task_id=request.task_id,
-        attempt=request.attempt,
-        stdout_bytes=stdout_bytes,
-        stderr_bytes=stderr_bytes,
+        task_id=request.task_id, attempt=request.attempt, stdout_bytes=stdout_bytes, stderr_bytes=stderr_bytes
     )
     await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, CONFIRM_TIMEOUT_S)

@@ -82,7 +82,7 @@ class Watcher:
                     task_ids=scope.task_ids,
                     without_tasks=scope.without_tasks,
                 )
-                async with contextlib.aclosing(self._stream_batches(address, request)) as batches:
+                async with contextlib.aclosing(self._stream(address, request)) as batches:
                     async for batch in batches:
                         next_index, reported = max(next_index, batch.next_index), False
                         failover.progress(next_index)
@@ -102,9 +102,7 @@ class Watcher:
         self._router.nodes.learn_from(wire.decode_status(response))
         return response.read.applied_index + 1
 
-    async def _stream_batches(
-        self, address: str, request: pb.WatchRequest
-    ) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
         """Yield batches from one node, up to ``request.to_index``.
 
         Raises:

@@ -11,5 +11,6 @@ Each module imports only those listed before it:
 - `router`: RPCs to the cluster
 - `probe`, `diagnosis`: query all nodes concurrently, and explain an outage
 - `sender`: adds the client's default timeout and the diagnosis to `router`
-- `polling`, `wait_notifier`: poll for a condition, and report a blocked task to its node
+- `polling`, `retry`: poll for a condition, and retry background operations
+- `wait_notifier`: reports a blocked task to its node
 """

@@ -66,10 +66,7 @@ _OPTIONS = (
 # These detect a paused node quickly, even on an idle connection. The bulk channel omits them: on a slow link, ping
 # acknowledgements queue behind blob data, and the node would appear paused. gRPC's bandwidth probes are disabled
 # because their acknowledgements can be late too.
-_LIVENESS_OPTIONS = (
-    ("grpc.http2.ping_timeout_ms", 3_000),
-    ("grpc.http2.bdp_probe", 0),
-)
+_LIVENESS_OPTIONS = (("grpc.http2.ping_timeout_ms", 3_000), ("grpc.http2.bdp_probe", 0))
 
 
 class Stubs:
@@ -297,13 +294,11 @@ class ChannelPool:
         call = rpc(self.stubs(address))(request, metadata=self.metadata)
         token = self.endpoints.token
         read_task: asyncio.Future[Any] | None = None
-        stop_futures = set() if until is None else {until}
+        stop = set() if until is None else {until}
         try:
             while not (until is not None and until.done()):
                 read_task = read_task or asyncio.ensure_future(call.read())
-                await asyncio.wait(
-                    {read_task, *stop_futures}, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED
-                )
+                await asyncio.wait({read_task, *stop}, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
                 if not read_task.done():
                     yield None
                     continue
@@ -319,7 +314,7 @@ class ChannelPool:
                 # Discard the read's outcome. `suppress` would also swallow a cancellation of the caller.
                 await asyncio.gather(read_task, return_exceptions=True)
 
-    async def ensure_reachable(self, address: str, timeout_s: float, ttl_s: float) -> None:
+    async def ensure_up(self, address: str, timeout_s: float, ttl_s: float) -> None:
         """Probe a node, unless it responded to its last request within the past `ttl_s` seconds."""
         if not self.nodes.responded_recently(address, ttl_s):
             await self.probe(address, timeout_s)

@@ -37,11 +37,8 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
     for name, state in router.endpoints.absent().items():
         by_state[state].append(name)
     states = "; ".join(f"{state}: {', '.join(names)}" for state, names in sorted(by_state.items()))
-    hint = (
-        "raftctl cluster start"
-        if router.endpoints.cluster
-        else "check the address, and whether raftd runs there"
-    )
+    is_managed = bool(router.endpoints.cluster)
+    hint = "raftctl cluster start" if is_managed else "check the address, and whether raftd runs there"
     message = f"{message}; {states}" if states else message
     if RUNNING_ON in states:
         return errors.NodeUnreachable(message, WRONG_HOST_HINT)

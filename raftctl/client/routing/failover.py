@@ -102,9 +102,7 @@ class Failover:
             address = self.address = self._select_node()
             try:
                 if len(self._channels.nodes.addresses) > 1:  # a single node needs no probe
-                    await self._channels.ensure_reachable(
-                        address, min(self.remaining_s, self.probe_s), math.inf
-                    )
+                    await self._channels.ensure_up(address, min(self.remaining_s, self.probe_s), math.inf)
             except errors.Unavailable as error:
                 self._record_failure(error)
                 if self._is_round_over or self.remaining_s <= 0:
@@ -142,9 +140,7 @@ class Failover:
     def _record_failure(self, error: errors.RaftdError) -> errors.RaftdError:
         """Mark the current node as failed, and return the most informative error so far."""
         self._failed_nodes.add(self.address)
-        if isinstance(
-            error, errors.ChangePending
-        ):  # comes from the leader, to which every node would forward
+        if isinstance(error, errors.ChangePending):  # every node would forward to the same leader
             self._failed_nodes.update(self._channels.nodes.addresses)
             self.error = None
         self.error = select_error(self.error, error)

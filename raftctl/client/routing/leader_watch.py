@@ -42,9 +42,7 @@ async def abort_on_new_leader(channels: ChannelPool, address: str, rpc: Coroutin
 
 
 async def wait_for_new_leader(
-    channels: ChannelPool,
-    address: str,
-    report: Callable[[errors.Unavailable | None], None] = lambda _: None,
+    channels: ChannelPool, address: str, report: Callable[[errors.Unavailable | None], None] = lambda _: None
 ) -> None:
     """Wait until a node other than the one at `address` is the leader and is reachable.
 
@@ -53,9 +51,8 @@ async def wait_for_new_leader(
     """
     await asyncio.sleep(timeouts.LEADER_WATCH_DELAY_S)
     nodes = channels.nodes
-    failover = Failover(
-        channels, prefer="follower", avoid={address: 1}, backoff=ExponentialBackoff(*_BACKOFF_RANGE_S)
-    )
+    backoff = ExponentialBackoff(*_BACKOFF_RANGE_S)
+    failover = Failover(channels, prefer="follower", avoid={address: 1}, backoff=backoff)
     while True:
         try:
             observer = await failover.next()

@@ -43,10 +43,7 @@ class ClusterProbe:
         self.problem: errors.RaftdError | None = None
 
     async def query(
-        self,
-        addresses: Iterable[str],
-        request: pb.StatusRequest | None = None,
-        timeout_s: float = 0.0,
+        self, addresses: Iterable[str], request: pb.StatusRequest | None = None, timeout_s: float = 0.0
     ) -> None:
         """Fetch each node's `NodeInfo` and, if `request` is given, the leader's status."""
         known_addresses = frozenset(self._nodes.addresses)
@@ -64,10 +61,7 @@ class ClusterProbe:
             serves_status = info.role == "leader" or (info.leader_address or address) not in known_addresses
             if request is not None and serves_status:
                 try:
-                    response = await self._router.call_node(
-                        address, lambda s: s.scheduler.Status, request, timeout_s
-                    )
-                    self.status = wire.decode_status(response)
+                    self.status = await self._fetch_status(address, request, timeout_s)
                 except errors.Unavailable as error:
                     self.problem = error
 
@@ -80,9 +74,8 @@ class ClusterProbe:
 
     async def query_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
         """Query the known nodes that were not queried yet. With ``--address``, only some are known initially."""
-        await self.query(
-            [addr for addr in self._nodes.addresses if addr not in self.queried], request, timeout_s
-        )
+        addresses = [address for address in self._nodes.addresses if address not in self.queried]
+        await self.query(addresses, request, timeout_s)
 
     async def query_reported_leader(
         self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0
@@ -91,6 +84,10 @@ class ClusterProbe:
         for info in self.infos.values():
             self._nodes.learn(info.leader or "", info.leader_address or "")
         await self.query_new(request, timeout_s)
+
+    async def _fetch_status(self, address: str, request: pb.StatusRequest, timeout_s: float) -> Status:
+        response = await self._router.call_node(address, lambda s: s.scheduler.Status, request, timeout_s)
+        return wire.decode_status(response)
 
     async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
@@ -119,24 +116,17 @@ class ClusterProbe:
 
         async def query_node(address: str) -> Status | None:
             try:
-                response = await self._router.call_node(
-                    address, lambda s: s.scheduler.Status, request, self._timeout_s
-                )
+                return await self._fetch_status(address, request, self._timeout_s)
             except errors.Unavailable:
                 return None
-            return wire.decode_status(response)
 
-        reachable = [
-            address for address in self._nodes.addresses if address in self.queried - self.unreachable
-        ]
+        reachable = [addr for addr in self._nodes.addresses if addr in self.queried - self.unreachable]
         statuses = await asyncio.gather(*map(query_node, reachable))
         return [status for status in statuses if status is not None]
 
     def unreachable_names(self) -> tuple[str, ...]:
         """Return the names of the nodes that did not respond at any of their addresses."""
-        names = {
-            address: self._nodes.name_of(address) for address in self._nodes.addresses
-        } | self._worker_names
+        names = {addr: self._nodes.name_of(addr) for addr in self._nodes.addresses} | self._worker_names
         unreachable = dict.fromkeys(name for address, name in names.items() if address in self.unreachable)
         return tuple(name for name in unreachable if name not in self.infos)
 

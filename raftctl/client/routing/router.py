@@ -38,7 +38,7 @@ class Router(ChannelPool):
         rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float,
-        before_send: Callable[[Req], None] = lambda request: None,
+        before_send: Callable[[Req], None] = lambda _: None,
     ) -> Res:
         """Send an idempotent request, retrying across nodes.
 
@@ -79,7 +79,7 @@ class Router(ChannelPool):
             try:
                 address = await failover.next()
                 # Never send to a hung node: it could execute the request long after the caller has given up.
-                await self.ensure_reachable(
+                await self.ensure_up(
                     address, min(failover.remaining_s, failover.probe_s), timeouts.PROBE_TTL_S
                 )
             except errors.Unavailable as error:
@@ -94,9 +94,9 @@ class Router(ChannelPool):
                 if is_lost and was_never_sent(error):  # for example, the node restarted with a new key
                     await failover.on_failure(error)
                     continue
-                prefix = f"{self.nodes.name_of(address)} was lost: " if is_lost else ""
+                cause = f"{self.nodes.name_of(address)} was lost: " if is_lost else ""
                 raise errors.OutcomeUnknown(
-                    f"the outcome is unknown: {prefix}{error.message}", hint
+                    f"the outcome is unknown: {cause}{error.message}", hint
                 ) from error
             except _SAFE_TO_RETRY as error:
                 await failover.on_failure(error)

@@ -36,10 +36,10 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
     details = error.details() or error.code().name.lower()
     if "raftd-error" in metadata:
         return errors.from_code(metadata["raftd-error"], details, metadata.get("raftd-try", ""))
-    error_type = _ERROR_BY_STATUS.get(error.code())
-    if error_type is errors.NodeUnreachable:
+    cls = _ERROR_BY_STATUS.get(error.code())
+    if cls is errors.NodeUnreachable:
         timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        return error_type(f"{address} {'does not answer in time' if timed_out else 'cannot be reached'}")
+        return cls(f"{address} {'does not answer in time' if timed_out else 'cannot be reached'}")
     if error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and details != HANDLER_FAILED:
         # gRPC itself reports these if the connection breaks at certain points, such as during a write.
         return errors.NodeUnreachable(f"the connection to {address} was lost: {details}")
@@ -50,23 +50,19 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
         return errors.Refused(
             f"{address} does not know this call", "install the same version of raftctl and raftd"
         )
-    return (error_type or errors.RaftdError)(f"{address}: {details}")
+    return (cls or errors.RaftdError)(f"{address}: {details}")
 
 
 def was_never_sent(error: errors.RaftdError) -> bool:
     """Return whether an RPC failed because gRPC could not connect."""
-    cause = error.__cause__
-    return isinstance(cause, aio.AioRpcError) and (cause.details() or "").startswith(
-        "failed to connect to all"
-    )
+    details = error.__cause__.details() if isinstance(error.__cause__, aio.AioRpcError) else None
+    return (details or "").startswith("failed to connect to all")
 
 
 def select_error(previous: errors.RaftdError | None, latest: errors.RaftdError) -> errors.RaftdError:
     """Return the more informative error, preferring cluster-wide problems to single-node ones."""
 
     def rank(error: errors.RaftdError) -> int:
-        return next(
-            _RANKING.index(error_type) for error_type in type(error).__mro__ if error_type in _RANKING
-        )
+        return next(_RANKING.index(cls) for cls in type(error).__mro__ if cls in _RANKING)
 
     return latest if previous is None or rank(latest) <= rank(previous) else previous

@@ -34,7 +34,7 @@ class Sender:
         rpc: UnaryRpc[Req, Res],
         request: Req,
         timeout_s: float | None = None,
-        before_send: Callable[[Req], None] = lambda request: None,
+        before_send: Callable[[Req], None] = lambda _: None,
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
         try:

@@ -24,14 +24,7 @@ from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunk
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import (
-    INLINE_BYTES,
-    PROJECT,
-    STDIN,
-    check_pattern,
-    list_special_files,
-    resolve_inputs,
-)
+from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
 from raftctl.client.errors import UnknownName
 from raftctl.client.models import Submission
@@ -40,6 +33,8 @@ from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError, attach_filename
+from raftd.scheduler.state.file_names import INLINE_BYTES, PROJECT, STDIN
+from raftd.tasks.files import check_pattern, list_special_files
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """``--in`` values treated as paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png``, ``2024-01``."""

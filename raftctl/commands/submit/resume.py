@@ -26,7 +26,6 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import files_for, input_files
 from raftctl.client.connection import get_connection
 from raftctl.client.models import (
     MAX_REUSED,
@@ -56,6 +55,8 @@ from raftctl.commands.waiting.wait import exit_if_failed, wait_for
 from raftctl.discovery import last
 from raftctl.errors import CliError
 from raftd.errors import BlobNotFound, RequestIdConflict
+from raftd.scheduler.state.file_names import files_for
+from raftd.tasks.files import input_files
 
 _REUSABLE_STATES = (TaskState.SUCCEEDED, TaskState.RUNNING, TaskState.PENDING)
 """In order of preference."""

@@ -16,7 +16,6 @@ from raftctl.cli.output import emit, notify, suggest
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import STDIN
 from raftctl.client.models import Submission
 from raftctl.client.placeholders import fill
 from raftctl.client.wire import validate_submission
@@ -30,7 +29,7 @@ from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, path_
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.scheduler.state.file_names import SHELL_VARIABLE, from_utf8
+from raftd.scheduler.state.file_names import SHELL_VARIABLE, STDIN, from_utf8
 
 app = CommandGroup()
 
