@@ -54,8 +54,8 @@ def test_only_small_values_are_sent_and_no_names_of_a_notebook(variables: dict[s
 
 SHOW = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions.get('own'))"
 DESCRIBE = f"""{SHOW}
-from raftctl.client.program.main_program import MAIN
-found = MAIN.refresh()
+from raftctl.client.program.main_program import MAIN_TRACKER
+found = MAIN_TRACKER.refresh()
 print(*found.options, sep=chr(0)); print(found.hash_seed)"""
 
 
