@@ -41,12 +41,12 @@ class UsageError(CliError):
 
 # --- failures of the system ------------------------------------------------------------------------------------------
 
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
-_FREE_SPACE = "free some disk space, then run the same command again"
-_TRY = {
-    errno.ENOSPC: _FREE_SPACE,
-    errno.EDQUOT: _FREE_SPACE,
+_DISK_FULL_HINT = "free some disk space, then run the same command again"
+_ERRNO_HINTS = {
+    errno.ENOSPC: _DISK_FULL_HINT,
+    errno.EDQUOT: _DISK_FULL_HINT,
     errno.EMFILE: "raise the limit of open files with ulimit -n, then run the same command again",
 }
 """For some error numbers of the operating system: what the user can do."""
@@ -65,16 +65,16 @@ def attach_filename(path: Path) -> Iterator[None]:
 def format_os_error(error: OSError) -> str:
     """Return what failed and why."""
     # All writes to files are inside `attach_filename`. So an error without a file name is about standard output.
-    unnamed = "standard output" if error.errno in (*_NO_ROOM, errno.EIO, errno.EPIPE) else ""
-    where = error.filename or unnamed
-    if error.errno == errno.ENOENT and not where:  # raised by os.getcwd
+    fallback = "standard output" if error.errno in (*_DISK_FULL_ERRNOS, errno.EIO, errno.EPIPE) else ""
+    filename = error.filename or fallback
+    if error.errno == errno.ENOENT and not filename:  # raised by os.getcwd
         return "the current directory does not exist any more"
-    return f"{where}: {error.strerror or error}" if where else str(error.strerror or error)
+    return f"{filename}: {error.strerror or error}" if filename else str(error.strerror or error)
 
 
 def is_disk_full(error: OSError) -> bool:
     """Return whether the error means that the disk is full."""
-    return error.errno in _NO_ROOM
+    return error.errno in _DISK_FULL_ERRNOS
 
 
 def hint_for_message(message: str) -> str:
@@ -84,9 +84,9 @@ def hint_for_message(message: str) -> str:
         message: the text from that program. It may contain an error of the operating system, such as "No space left on
             device".
     """
-    return next((try_ for number, try_ in _TRY.items() if os.strerror(number) in message), "")
+    return next((hint for code, hint in _ERRNO_HINTS.items() if os.strerror(code) in message), "")
 
 
 def hint_for_os_error(error: OSError) -> str:
     """Return what the user can do about the error; empty if there is nothing."""
-    return _TRY.get(error.errno or 0, "")
+    return _ERRNO_HINTS.get(error.errno or 0, "")

@@ -19,12 +19,12 @@ from msgspec.structs import force_setattr
 from raftctl.base.record import Record
 
 T = TypeVar("T")
-Given = TypeVar("Given")
+Input = TypeVar("Input")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
-_LISTS = (tuple, Iterable, Sequence, Collection)
+_SEQUENCES = (tuple, Iterable, Sequence, Collection)
 _UNIONS = (UnionType, Union)
-_SIMILAR: dict[type, tuple[Any, Callable[[Any], object]]] = {
+_COERCIONS: dict[type, tuple[Any, Callable[[Any], object]]] = {
     bool: (Integral, bool),
     int: (Integral, int),
     float: (Real, float),
@@ -33,16 +33,16 @@ _SIMILAR: dict[type, tuple[Any, Callable[[Any], object]]] = {
 }
 _EXAMPLES = {"mem": "'8G'", "array": "range(3), or ArrayRange.each(values)"}
 
-_annotations = functools.cache(get_type_hints)
+_get_type_hints = functools.cache(get_type_hints)
 
 
-class Coerced(Generic[T, Given]):
-    """Tells type checkers that a field of a record has the type `T`, and that its constructor also takes `Given`."""
+class Coerced(Generic[T, Input]):
+    """Tells type checkers that a field of a record has the type `T`, and that its constructor also takes `Input`."""
 
     if TYPE_CHECKING:
 
         def __get__(self, record: object, owner: type | None = None) -> T: ...
-        def __set__(self, record: object, value: T | Given) -> None: ...
+        def __set__(self, record: object, value: T | Input) -> None: ...
 
     else:
 
@@ -50,103 +50,107 @@ class Coerced(Generic[T, Given]):
             return types[0]
 
 
-class _Wrong(Exception):
+class _TypeMismatch(Exception):
     """A value, or an item of it, has a wrong type. The argument is this value or item."""
 
 
-def _convert(value: Any, wanted: Any) -> Any:
-    if type(value) is wanted or wanted is Any:
+def _coerce(value: Any, expected: Any) -> Any:
+    if type(value) is expected or expected is Any:
         return value
-    kind, parts = get_origin(wanted) or wanted, get_args(wanted)
-    if kind in _UNIONS:
-        if type(value) in parts:
+    origin, args = get_origin(expected) or expected, get_args(expected)
+    if origin in _UNIONS:
+        if type(value) in args:
             return value
-        for part in parts[1:]:
-            with suppress(_Wrong):
-                return _convert(value, part)
-        return _convert(value, parts[0])
-    if kind in _LISTS and parts[0] is not Any:
-        is_one = isinstance(value, str | bytes) or not isinstance(value, Iterable)
-        return tuple([_convert(item, parts[0]) for item in ((value,) if is_one else value)])
-    if kind is Mapping and isinstance(value, Mapping):
-        return {_convert(key, parts[0]): _convert(item, parts[1]) for key, item in value.items()}
-    if isinstance(value, kind):
+        for member in args[1:]:
+            with suppress(_TypeMismatch):
+                return _coerce(value, member)
+        return _coerce(value, args[0])
+    if origin in _SEQUENCES and args[0] is not Any:
+        is_scalar = isinstance(value, str | bytes) or not isinstance(value, Iterable)
+        return tuple([_coerce(item, args[0]) for item in ((value,) if is_scalar else value)])
+    if origin is Mapping and isinstance(value, Mapping):
+        return {_coerce(key, args[0]): _coerce(item, args[1]) for key, item in value.items()}
+    if isinstance(value, origin):
         return value
-    if kind in _SIMILAR and isinstance(value, _SIMILAR[kind][0]):
-        return _SIMILAR[kind][1](value)
-    if issubclass(kind, StrEnum) and isinstance(value, str):
-        if value not in list(kind):
-            raise ValueError(f"{value!r} is not a {kind.__name__}; try: one of {', '.join(kind)}")
-        return kind(value)
-    raise _Wrong(value)
+    if origin in _COERCIONS and isinstance(value, _COERCIONS[origin][0]):
+        return _COERCIONS[origin][1](value)
+    if issubclass(origin, StrEnum) and isinstance(value, str):
+        if value not in list(origin):
+            raise ValueError(f"{value!r} is not a {origin.__name__}; try: one of {', '.join(origin)}")
+        return origin(value)
+    raise _TypeMismatch(value)
 
 
-def _words(wanted: Any) -> str:
-    kind, parts = get_origin(wanted) or wanted, get_args(wanted)
-    if kind in _UNIONS:
-        return " or ".join(map(_words, parts))
-    if kind in _LISTS and parts:
-        return f"a list of {_words(parts[0])}"
-    if kind is Mapping:
-        return f"a dict from {_words(parts[0])} to {_words(parts[1])}"
-    return "None" if kind is NoneType else str(kind.__name__).replace("ArraySpec", "ArrayRange")
+def _format_type(expected: Any) -> str:
+    origin, args = get_origin(expected) or expected, get_args(expected)
+    if origin in _UNIONS:
+        return " or ".join(map(_format_type, args))
+    if origin in _SEQUENCES and args:
+        return f"a list of {_format_type(args[0])}"
+    if origin is Mapping:
+        return f"a dict from {_format_type(args[0])} to {_format_type(args[1])}"
+    return "None" if origin is NoneType else str(origin.__name__).replace("ArraySpec", "ArrayRange")
 
 
-def coerce_argument(function: str, name: str, value: object, wanted: Any) -> Any:
-    """Return the argument `name` of a function with the type `wanted`.
+def coerce_argument(function: str, name: str, value: object, expected: Any) -> Any:
+    """Return the argument `name` of a function with the type `expected`.
 
     Raises:
         TypeError: it cannot be converted.
         ValueError: it is a word that the enum does not have.
     """
     try:
-        return _convert(value, wanted)
-    except _Wrong as wrong:
-        [found] = wrong.args
+        return _coerce(value, expected)
+    except _TypeMismatch as mismatch:
+        [actual] = mismatch.args
     ids = (
-        [one for one in ("task_id", "job_id") if getattr(found, one, None)] if "str" in _words(wanted) else []
+        [attr for attr in ("task_id", "job_id") if getattr(actual, attr, None)]
+        if "str" in _format_type(expected)
+        else []
     )
-    advice = f"its {' or '.join(ids)}" if ids else _EXAMPLES.get(name)
+    hint = f"its {' or '.join(ids)}" if ids else _EXAMPLES.get(name)
     raise TypeError(
-        f"{function}: {name} must be {_words(wanted)}, {'not' if found is value else 'but it contains'} "
-        f"{_words(type(found))}{f'; try: {advice}' if advice else ''}"
+        f"{function}: {name} must be {_format_type(expected)}, {'not' if actual is value else 'but it contains'} "
+        f"{_format_type(type(actual))}{f'; try: {hint}' if hint else ''}"
     )
 
 
 def coerce_fields(record: Record) -> None:
     """Convert all fields of a new record, in its ``__post_init__``. Raises like `coerce_argument`."""
-    kind: type = type(record)
-    for name, wanted in _annotations(kind).items():
-        if type(value := getattr(record, name)) is not wanted:
-            force_setattr(record, name, coerce_argument(kind.__name__, name, value, wanted))
+    cls: type = type(record)
+    for name, expected in _get_type_hints(cls).items():
+        if type(value := getattr(record, name)) is not expected:
+            force_setattr(record, name, coerce_argument(cls.__name__, name, value, expected))
 
 
 def validate_call(method: Method) -> Method:
     """Return a method that converts its arguments first. It reads the annotations only when it is called."""
     code = method.__code__
-    title = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
+    label = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
     names = code.co_varnames[1 : code.co_argcount]
-    has_rest = code.co_flags & inspect.CO_VARARGS
-    rest = code.co_varnames[code.co_argcount + code.co_kwonlyargcount] if has_rest else ""
+    has_varargs = code.co_flags & inspect.CO_VARARGS
+    varargs = code.co_varnames[code.co_argcount + code.co_kwonlyargcount] if has_varargs else ""
 
-    def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
-        types = _annotations(method)
-        first = [
-            coerce_argument(title, name, value, types[name]) for name, value in zip(names, args, strict=False)
+    def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        types = _get_type_hints(method)
+        positional = [
+            coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]
-        further = args[len(names) :]
-        if rest:  # cancel(ids) means cancel(*ids)
-            wanted = cast(Any, Iterable)[types[rest]]
-            further = coerce_argument(title, rest, further[0] if len(further) == 1 else further, wanted)
-        named = {
-            name: coerce_argument(title, name, value, types.get(name, Any)) for name, value in kwargs.items()
+        extra = args[len(names) :]
+        if varargs:  # cancel(ids) means cancel(*ids)
+            expected = cast(Any, Iterable)[types[varargs]]
+            extra = coerce_argument(label, varargs, extra[0] if len(extra) == 1 else extra, expected)
+        keywords = {
+            name: coerce_argument(label, name, value, types.get(name, Any)) for name, value in kwargs.items()
         }
-        return method(self, *first, *further, **named)
+        return method(self, *positional, *extra, **keywords)
 
-    async def wait(self: object, /, *args: Any, **kwargs: Any) -> Any:
-        return await call(self, *args, **kwargs)
+    async def async_wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        return await wrapper(self, *args, **kwargs)
 
-    return cast(Method, functools.wraps(method)(wait if inspect.iscoroutinefunction(method) else call))
+    return cast(
+        Method, functools.wraps(method)(async_wrapper if inspect.iscoroutinefunction(method) else wrapper)
+    )
 
 
 def validate_methods(*, exclude: str = "") -> Callable[[type[T]], type[T]]:

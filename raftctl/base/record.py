@@ -10,19 +10,19 @@ from msgspec import Struct, field
 
 
 @cache
-def _dataclass_like(record: type[Struct]) -> Any:
+def _mirror_dataclass(record: type[Struct]) -> Any:
     """Return a dataclass with the same fields."""
     return make_dataclass(record.__name__, record.__struct_fields__)
 
 
-class _OfDataclass:
+class _DataclassAttribute:
     """An attribute of a record that dataclasses have. It is computed when it is first used."""
 
     def __set_name__(self, _: type, name: str) -> None:
         self._name = name
 
     def __get__(self, _: object, record: type[Struct]) -> Any:
-        return getattr(_dataclass_like(record), self._name)
+        return getattr(_mirror_dataclass(record), self._name)
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
@@ -36,18 +36,18 @@ class Record(Struct, frozen=True):
     strings, and `raftd.wire.proto_mapper` must compile each of them before it can convert the first record.
     """
 
-    __dataclass_fields__ = _OfDataclass()
-    __dataclass_params__ = _OfDataclass()
+    __dataclass_fields__ = _DataclassAttribute()
+    __dataclass_params__ = _DataclassAttribute()
 
 
 class ReadResult(Record):
     """A value with the field `read`, which says how fresh it is. Two answers are equal if only `read` differs."""
 
-    def _compared(self) -> tuple[object, ...]:
+    def _comparison_key(self) -> tuple[object, ...]:
         return tuple([getattr(self, name) for name in self.__struct_fields__ if name != "read"])
 
     def __eq__(self, other: object) -> bool:
-        return type(self) is type(other) and self._compared() == other._compared()
+        return type(self) is type(other) and self._comparison_key() == other._comparison_key()
 
     def __hash__(self) -> int:
-        return hash(self._compared())
+        return hash(self._comparison_key())

@@ -10,7 +10,7 @@ _UNSAFE = (
     "\u2028-\u202e"  # line and paragraph separators, and marks that reverse the direction of text
     "\ud800-\udfff"  # how Python represents bytes of an argument that are not UTF-8
 )
-_UNSAFE_FOR_PEOPLE = f"[\x00-\x1f{_UNSAFE}]"
+_UNSAFE_IN_TEXT = f"[\x00-\x1f{_UNSAFE}]"
 _UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps itself escapes the characters below \x20
 
 
@@ -19,14 +19,14 @@ def sanitize(text: str) -> str:
 
     Idempotent.
     """
-    return re.sub(_UNSAFE_FOR_PEOPLE, lambda found: found[0].encode("unicode_escape").decode("ascii"), text)
+    return re.sub(_UNSAFE_IN_TEXT, lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
 
 
 def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> str:
     """Return the value as JSON without control characters. A parser returns exactly the same value."""
     separators = (",", ":") if compact else None
     text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators)
-    return re.sub(_UNSAFE_IN_JSON, lambda found: json.dumps(found[0])[1:-1], text)
+    return re.sub(_UNSAFE_IN_JSON, lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def pluralize(count: int, noun: str) -> str:
@@ -34,9 +34,9 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def format_size(count: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Return a number of bytes as people read it: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
-    amount, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
+    amount, units = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]
     while amount >= 1024 and len(units) > 1:
         amount /= 1024
         units.pop(0)

@@ -19,22 +19,22 @@ def main() -> None:
         from raftctl.cli import completion
 
         completion.main(sys.argv[2:])
-    may_interrupt = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if may_interrupt:
+    handles_sigint = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if handles_sigint:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process without a traceback
     # Each import creates many objects, so that Python would search for garbage a hundred times before a command begins.
     gc.set_threshold(100_000)
     from raftctl.cli import dispatch, interrupts
     from raftd.errors import ExitCode
 
-    _open_streams()
+    _prepare_streams()
     try:
-        if may_interrupt:
+        if handles_sigint:
             interrupts.install()
         code = dispatch.run(sys.argv[1:])
     except KeyboardInterrupt:  # `dispatch.run` does not catch it during its first and last statements
         code = ExitCode.INTERRUPTED
-    if may_interrupt:
+    if handles_sigint:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # the command has ended: Ctrl-C just ends the process
         if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
             # Die from the signal, as other programs do. Otherwise, Ctrl-C would not end a loop in the user's shell. The
@@ -51,12 +51,12 @@ def main() -> None:
     os._exit(code)
 
 
-def _open_streams() -> None:
+def _prepare_streams() -> None:
     """Replace closed standard streams, and let stdout and stderr accept every character."""
     for name in ("stdin", "stdout", "stderr"):
         if getattr(sys, name) is None:  # closed by the caller: drop the output, and run the command
-            nowhere = os.open(os.devnull, os.O_RDWR)
-            setattr(sys, name, os.fdopen(nowhere, "r" if name == "stdin" else "w", encoding="utf-8"))
+            devnull = os.open(os.devnull, os.O_RDWR)
+            setattr(sys, name, os.fdopen(devnull, "r" if name == "stdin" else "w", encoding="utf-8"))
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # print ? if the encoding lacks a character

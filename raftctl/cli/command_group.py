@@ -41,58 +41,58 @@ class CommandGroup:
     def __init__(self, help: str | None = None) -> None:
         self.typer = typer.Typer(add_completion=False, help=help, no_args_is_help=help is not None)
 
-    def command(self, name: str | None = None, **options: Any) -> Callable[[Command], Command]:
+    def command(self, name: str | None = None, **kwargs: Any) -> Callable[[Command], Command]:
         """Return a decorator that adds a command. The arguments are those of ``typer.Typer.command``."""
 
-        def add(command: Command) -> Command:
-            self.typer.command(name, **options)(_for_typer(command))
+        def register(command: Command) -> Command:
+            self.typer.command(name, **kwargs)(_make_callback(command))
             return command
 
-        return add
+        return register
 
-    def include(self, *others: "CommandGroup") -> None:
+    def include(self, *groups: "CommandGroup") -> None:
         """Add the commands of other modules to this group, in this order."""
-        for other in others:
-            self.typer.registered_commands += other.typer.registered_commands
+        for group in groups:
+            self.typer.registered_commands += group.typer.registered_commands
 
 
-def _for_typer(command: Command) -> Callable[..., None]:
+def _make_callback(command: Command) -> Callable[..., None]:
     """Return a function that runs the coroutine. Its signature has typer's context instead of `options` and `client`."""
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
     del parameters["options"]
     needs_client = parameters.pop("client", None) is not None
 
-    async def with_client(options: GlobalOptions, **given: Any) -> None:
-        async with _connected(options) as client:
-            await command(options, client, **given)
+    async def run_with_client(options: GlobalOptions, **kwargs: Any) -> None:
+        async with _open_client(options) as client:
+            await command(options, client, **kwargs)
 
     @wraps(command)
-    def function(ctx: typer.Context, **given: Any) -> None:
+    def callback(ctx: typer.Context, **kwargs: Any) -> None:
         run(
-            (with_client if needs_client else command)(
-                resolve_options(ctx, given.get("cluster_name")), **given
+            (run_with_client if needs_client else command)(
+                resolve_options(ctx, kwargs.get("cluster_name")), **kwargs
             )
         )
 
     context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
-    function.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])
-    return function
+    callback.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])
+    return callback
 
 
 @asynccontextmanager
-async def _connected(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
+async def _open_client(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
     try:
-        client = _connect(options)
+        client = _create_client(options)
     except RaftdError as error:
-        missing = _MissingClient(error)
+        placeholder = _MissingClient(error)
     else:
         async with client:
             yield client
         return
-    yield cast("AsyncClient", missing)
+    yield cast("AsyncClient", placeholder)
 
 
-def _connect(options: GlobalOptions) -> AsyncClient:
+def _create_client(options: GlobalOptions) -> AsyncClient:
     endpoints = locate(options.target)
     if len(endpoints.addresses) > 1:
         # Ask the last known leader first, so that a lost first node does not delay each command.

@@ -99,13 +99,13 @@ def main(arguments: Sequence[str]) -> None:
     signal.setitimer(signal.ITIMER_REAL, TIMEOUT_S)
     code = 0
     try:
-        shell, replaced, line = arguments
+        shell, current_word, line = arguments
         words = split_line(line)
         for value, description in complete(words).items():
             # bash replaces only the part of the word after the last `=` or `:`, so leave out the rest.
-            described = f"{value}\t{description}" if description else value
-            shown = value[len(words[-1]) - len(replaced) :] if shell == "bash" else described
-            sys.stdout.buffer.write(shown.encode(errors="replace") + b"\n")
+            entry = f"{value}\t{description}" if description else value
+            text = value[len(words[-1]) - len(current_word) :] if shell == "bash" else entry
+            sys.stdout.buffer.write(text.encode(errors="replace") + b"\n")
         sys.stdout.flush()
     except CompleteFiles:
         code = FILES_EXIT_CODE
@@ -126,7 +126,7 @@ def split_line(line: str) -> list[str]:
         words = line.split()
     if line[-1:].isspace() and not quote:
         words.append("")
-    start = next((at for at, word in enumerate(words) if os.path.basename(word) == "raftctl"), 0)
+    start = next((index for index, word in enumerate(words) if os.path.basename(word) == "raftctl"), 0)
     return words[start + 1 :] or [""]
 
 
@@ -136,29 +136,32 @@ def complete(words: Sequence[str]) -> Candidates:
     Raises:
         CompleteFiles: the last word is the name of a file.
     """
-    typed, place = words[-1], _Place(root.get_root())
+    prefix, parser = words[-1], _LineParser(root.get_root())
     for word in words[:-1]:
-        place.pass_word(word)
-    option, equals, value = typed.partition("=")
-    if place.option is None and equals and option.startswith("--") and not place.only_arguments:
-        place.pass_word(option)
-        return {f"{option}={one}": text for one, text in _matching(place.values(), value).items()}
-    return _matching(place.candidates(typed), typed)
+        parser.feed(word)
+    option, equals, value = prefix.partition("=")
+    if parser.option is None and equals and option.startswith("--") and not parser.after_separator:
+        parser.feed(option)
+        return {
+            f"{option}={choice}": text
+            for choice, text in _filter_prefix(parser.complete_value(), value).items()
+        }
+    return _filter_prefix(parser.complete_word(prefix), prefix)
 
 
-def _matching(found: Candidates, typed: str) -> Candidates:
-    return {value: text for value, text in found.items() if value.startswith(typed)}
+def _filter_prefix(candidates: Candidates, prefix: str) -> Candidates:
+    return {value: text for value, text in candidates.items() if value.startswith(prefix)}
 
 
 @dataclass(slots=True)
-class _Place:
+class _LineParser:
     """The position of the cursor in a command line: what the words before it mean.
 
     Attributes:
         command: the command or group that the words name.
         path: name of this command, such as ``node list``.
         option: the option whose value is at the cursor; None if there is none.
-        only_arguments: whether ``--`` was typed, after which there are no options.
+        after_separator: whether ``--`` was typed, after which there are no options.
         arguments: how many arguments of the command were typed.
         asked: the typed options that choose the cluster.
     """
@@ -166,61 +169,76 @@ class _Place:
     command: Any
     path: str = ""
     option: Any = None
-    only_arguments: bool = False
-    arguments: int = 0
+    after_separator: bool = False
+    argument_count: int = 0
     options: GlobalOptions = field(default_factory=GlobalOptions)
 
-    def pass_word(self, word: str) -> None:
+    def feed(self, word: str) -> None:
         """Process one word. Call this for each word before the cursor, from left to right."""
         if self.option is not None:
             if self.option.name in ("cluster", "address", "join_file"):
                 self.options.set_option(self.option.name, word)
             self.option = None
         elif word == "--":
-            self.only_arguments = True
-        elif word.startswith("-") and not self.only_arguments:
-            found = self._options().get(word)
-            self.option = None if found is None or found.is_flag else found
+            self.after_separator = True
+        elif word.startswith("-") and not self.after_separator:
+            option = self._options_by_flag().get(word)
+            self.option = None if option is None or option.is_flag else option
         elif hasattr(self.command, "list_commands"):
             self.command = self.command.get_command(None, word)
             self.path = f"{self.path} {word}".strip()
             if self.command is None:
                 raise LookupError(word)
         else:
-            self.arguments += 1
+            self.argument_count += 1
 
-    def candidates(self, typed: str) -> Candidates:
+    def complete_word(self, prefix: str) -> Candidates:
         """Return the candidates for the word at the cursor."""
         if self.option is not None:
-            return self.values()
-        if typed.startswith("-") and not self.only_arguments:
-            shown = {name: _first_line(one.help) for name, one in self._options().items() if not one.hidden}
-            rest = {name: _first_line(one.help) for name, one in self._options().items() if one.hidden}
-            return shown if _matching(shown, typed) else rest
+            return self.complete_value()
+        if prefix.startswith("-") and not self.after_separator:
+            visible = {
+                name: _first_line(param.help)
+                for name, param in self._options_by_flag().items()
+                if not param.hidden
+            }
+            hidden = {
+                name: _first_line(param.help)
+                for name, param in self._options_by_flag().items()
+                if param.hidden
+            }
+            return visible if _filter_prefix(visible, prefix) else hidden
         if hasattr(self.command, "list_commands"):
-            return self._subcommands()
-        return self.values()
+            return self._complete_subcommand()
+        return self.complete_value()
 
-    def values(self) -> Candidates:
+    def complete_value(self) -> Candidates:
         """Return the values of the option or argument at the cursor."""
         parameter = self.option
         if parameter is None:
-            arguments = [one for one in self.command.params if one.param_type_name == "argument"]
+            arguments = [param for param in self.command.params if param.param_type_name == "argument"]
             if not arguments:
                 return {}
-            parameter = arguments[min(self.arguments, len(arguments) - 1)]
-        source = _SOURCES.get(f"{self.path} {parameter.name}") or _SOURCES.get(parameter.name)
-        return {} if source is None else source(self.options)
+            parameter = arguments[min(self.argument_count, len(arguments) - 1)]
+        completer = _COMPLETERS.get(f"{self.path} {parameter.name}") or _COMPLETERS.get(parameter.name)
+        return {} if completer is None else completer(self.options)
 
-    def _options(self) -> dict[str, Any]:
+    def _options_by_flag(self) -> dict[str, Any]:
         return {
-            name: one for one in self.command.params if one.param_type_name == "option" for name in one.opts
+            name: param
+            for param in self.command.params
+            if param.param_type_name == "option"
+            for name in param.opts
         }
 
-    def _subcommands(self) -> Candidates:
+    def _complete_subcommand(self) -> Candidates:
         if not self.path:
-            return {name: word.help for name, word in root.COMMANDS.items()}
-        return {name: _first_line(one.help) for name, one in self.command.commands.items() if not one.hidden}
+            return {name: entry.help for name, entry in root.COMMANDS.items()}
+        return {
+            name: _first_line(command.help)
+            for name, command in self.command.commands.items()
+            if not command.hidden
+        }
 
 
 def _first_line(text: str | None) -> str:
@@ -230,40 +248,40 @@ def _first_line(text: str | None) -> str:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
-def _files(_: GlobalOptions) -> Candidates:
+def _complete_files(_: GlobalOptions) -> Candidates:
     raise CompleteFiles
 
 
-def _fixed(*values: str) -> Completer:
+def _make_completer(*values: str) -> Completer:
     return lambda _: dict.fromkeys(values, "")
 
 
-def _clusters(_: GlobalOptions) -> Candidates:
+def _complete_clusters(_: GlobalOptions) -> Candidates:
     return dict.fromkeys(cluster_names(), "")
 
 
-def _nodes(options: GlobalOptions) -> Candidates:
+def _complete_nodes(options: GlobalOptions) -> Candidates:
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
     return {} if record is None else {**dict.fromkeys(record.names, ""), "leader": "the current leader"}
 
 
-def _tasks(options: GlobalOptions) -> Candidates:
-    return {"last": "what you submitted last", **asyncio.run(_newest(options, jobs=False))}
+def _complete_tasks(options: GlobalOptions) -> Candidates:
+    return {"last": "what you submitted last", **asyncio.run(_fetch_recent(options, jobs=False))}
 
 
-def _jobs(options: GlobalOptions) -> Candidates:
-    return {"last": "your newest job", **asyncio.run(_newest(options, jobs=True))}
+def _complete_jobs(options: GlobalOptions) -> Candidates:
+    return {"last": "your newest job", **asyncio.run(_fetch_recent(options, jobs=True))}
 
 
-def _work(options: GlobalOptions) -> Candidates:
-    return {**_jobs(options), **_tasks(options)}
+def _complete_ids(options: GlobalOptions) -> Candidates:
+    return {**_complete_jobs(options), **_complete_tasks(options)}
 
 
-async def _newest(options: GlobalOptions, *, jobs: bool) -> Candidates:
+async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
     """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
     endpoints = locate(options.target)
-    absent = endpoints.absent()
-    running = tuple((name, address) for name, address in endpoints.addresses if name not in absent)
+    unavailable = endpoints.absent()
+    running = tuple((name, address) for name, address in endpoints.addresses if name not in unavailable)
     if not running:
         return {}
     client = AsyncClient(replace(endpoints, addresses=running), timeout_s=RPC_TIMEOUT_S)
@@ -280,30 +298,30 @@ async def _newest(options: GlobalOptions, *, jobs: bool) -> Candidates:
         return {}
 
 
-def _kinds(_: GlobalOptions) -> Candidates:
+def _complete_kinds(_: GlobalOptions) -> Candidates:
     return dict.fromkeys(sorted(entry_points(group="raftd.tasks").names), "")
 
 
-_SOURCES: dict[str, Completer] = {
-    **dict.fromkeys(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _nodes),
+_COMPLETERS: dict[str, Completer] = {
+    **dict.fromkeys(("node", "nodes", "old", "replaced", "sender", "receiver", "groups"), _complete_nodes),
     **dict.fromkeys(
-        ("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _files
+        ("scene", "assemble", "config", "stdin", "file", "to", "cwd", "args", "join_file"), _complete_files
     ),
-    **dict.fromkeys(("cluster", "cluster_name"), _clusters),
-    "cluster up nodes": _fixed(),
-    "ids": _work,
-    "after": _work,
-    "after_each": _work,
-    "task": _tasks,
-    "job": _jobs,
-    "job cancel ids": _jobs,
-    "kind": _kinds,
-    "allow": _fixed(*DEFAULT_ALLOW, ALLOW_NONE),
-    "changes": _fixed(*(f"{name}=" for name in Settings.__struct_fields__)),
-    "state": _fixed("pending", "running", "succeeded", "failed", "cancelled", "scheduled"),
-    "for_": _fixed("leader", "healthy", "idle"),
-    "output": _fixed(*OutputFormat),
-    "shell": _fixed(*SCRIPTS),
+    **dict.fromkeys(("cluster", "cluster_name"), _complete_clusters),
+    "cluster up nodes": _make_completer(),
+    "ids": _complete_ids,
+    "after": _complete_ids,
+    "after_each": _complete_ids,
+    "task": _complete_tasks,
+    "job": _complete_jobs,
+    "job cancel ids": _complete_jobs,
+    "kind": _complete_kinds,
+    "allow": _make_completer(*DEFAULT_ALLOW, ALLOW_NONE),
+    "changes": _make_completer(*(f"{name}=" for name in Settings.__struct_fields__)),
+    "state": _make_completer("pending", "running", "succeeded", "failed", "cancelled", "scheduled"),
+    "for_": _make_completer("leader", "healthy", "idle"),
+    "output": _make_completer(*OutputFormat),
+    "shell": _make_completer(*SCRIPTS),
 }
 """Functions that return the possible values of parameters.
 

@@ -16,14 +16,14 @@ from raftctl.errors import CliError, format_os_error, hint_for_os_error
 from raftd.errors import ExitCode, RaftdError
 
 
-def run(arguments: Sequence[str]) -> int:
+def run(argv: Sequence[str]) -> int:
     """Run one command line, print its errors and return the exit code. Raises nothing."""
-    if arguments and arguments[0] == "help":
-        arguments = [*arguments[1:], "--help"]
-    options = GlobalOptions(tuple(arguments))
+    if argv and argv[0] == "help":
+        argv = [*argv[1:], "--help"]
+    options = GlobalOptions(tuple(argv))
     token = hint_qualifier.set(lambda hint: add_target(hint, options.target))
     try:
-        code = _invoke_and_report(arguments, options)
+        code = _invoke_and_report(argv, options)
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
     finally:
@@ -34,22 +34,22 @@ def run(arguments: Sequence[str]) -> int:
     return code
 
 
-def _invoke_and_report(arguments: Sequence[str], options: GlobalOptions) -> int:
+def _invoke_and_report(argv: Sequence[str], options: GlobalOptions) -> int:
     """Run a command line, print its errors and return the exit code. Raises only KeyboardInterrupt."""
     try:
-        code = _invoke(arguments, options)
+        code = _invoke(argv, options)
         sys.stdout.flush()
     except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
         return ExitCode.ERROR
-    except SystemExit as left:
-        return left.code if isinstance(left.code, int) else ExitCode.OK
+    except SystemExit as exit_request:
+        return exit_request.code if isinstance(exit_request.code, int) else ExitCode.OK
     except Exception as error:
-        code = _report(error, options)
+        code = _report_error(error, options)
         return code if options.failure_code is None else options.failure_code
     return code
 
 
-def _invoke(arguments: Sequence[str], options: GlobalOptions) -> int:
+def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
     """Parse the command line and run its command.
 
     Do not use ``command.main`` for this. If stdout is closed, it ends the process without a message. The user
@@ -57,24 +57,24 @@ def _invoke(arguments: Sequence[str], options: GlobalOptions) -> int:
     """
     command = root.get_root()
     try:
-        with command.make_context("raftctl", list(arguments), obj=options) as context:
+        with command.make_context("raftctl", list(argv), obj=options) as context:
             command.invoke(context)
-    except typer.Exit as left:
-        return left.exit_code
+    except typer.Exit as exit_request:
+        return exit_request.exit_code
     return ExitCode.OK
 
 
-def _report(error: Exception, options: GlobalOptions) -> int:
+def _report_error(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr briefly, with ``-v`` also its traceback. Return the exit code."""
     if isinstance(error, RaftdError):
-        message, try_, code = error.message, error.try_, int(error.exit_code)
+        message, hint, code = error.message, error.try_, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
         # An error of typer: the command line is wrong.
-        message, try_, code = _usage(error, format_message(), options)
+        message, hint, code = _describe_usage_error(error, format_message(), options)
     elif isinstance(error, OSError):
-        message, try_, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
+        message, hint, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
     else:
-        message, try_, code = (
+        message, hint, code = (
             f"this is a bug in raftctl: {type(error).__name__}: {error}",
             "run it again with -v, and report what it prints",
             ExitCode.ERROR,
@@ -85,46 +85,46 @@ def _report(error: Exception, options: GlobalOptions) -> int:
     for line in error.details if isinstance(error, CliError) else ():
         output.print_error(f"  {qualify(line)}")
     # A node with another version may suggest commands that this raftctl does not have.
-    if try_ and all(map(hint_validation.is_valid, hint_validation.extract_commands(try_))):
-        output.print_error(f"try: {qualify(try_)}")
+    if hint and all(map(hint_validation.is_valid, hint_validation.extract_commands(hint))):
+        output.print_error(f"try: {qualify(hint)}")
     return code
 
 
 _NOT_INTEGER = r"is not a valid int\w*( range)?"
-"""Typer's words for a value that is not a whole number. `_usage` replaces them."""
+"""Typer's words for a value that is not a whole number. `_describe_usage_error` replaces them."""
 
 
-_GUESSES = r" \(Possible options: .*\)"
+_TYPER_OPTION_HINT = r" \(Possible options: .*\)"
 """Options that typer finds similar. They would contradict a better suggestion."""
 
-_GUESSED_COMMAND = r"\. Did you mean .*"
+_TYPER_COMMAND_HINT = r"\. Did you mean .*"
 """Commands that typer finds similar, such as ``config`` for ``cron``. `suggestions` is more careful."""
 
 
-def _with_value(message: str, cause: Any) -> str:
+def _add_rejected_value(message: str, cause: Any) -> str:
     """Add the refused value to a message of typer 0.29, which leaves the checks of numbers to pydantic."""
     if not hasattr(cause, "errors"):
         return message
-    found = cause.errors()[0]
-    limit = next(iter(found.get("ctx", {}).values()), None)
-    problem = {
-        "int_parsing": f"{found['input']!r} is not a whole number",
-        "float_parsing": f"{found['input']!r} is not a number",
-        "greater_than_equal": f"{found['input']} is less than {limit}",
-        "less_than_equal": f"{found['input']} is more than {limit}",
+    detail = cause.errors()[0]
+    limit = next(iter(detail.get("ctx", {}).values()), None)
+    messages = {
+        "int_parsing": f"{detail['input']!r} is not a whole number",
+        "float_parsing": f"{detail['input']!r} is not a number",
+        "greater_than_equal": f"{detail['input']} is less than {limit}",
+        "less_than_equal": f"{detail['input']} is more than {limit}",
     }
-    return message.replace(found["msg"], problem.get(found["type"], found["msg"]))
+    return message.replace(detail["msg"], messages.get(detail["type"], detail["msg"]))
 
 
-def _usage(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, int]:
+def _describe_usage_error(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, int]:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftctl"
     if "\n" in message:  # a group without a command: the message is the group's help
         message = f"{path} needs a command"
     message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
-    message = _with_value(message, error.__cause__)
-    instead = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
-    if instead:
-        message = re.sub(_GUESSES, "", message)
-    message = re.sub(_GUESSED_COMMAND, "", message)
-    return message, instead or f"{path} --help", int(getattr(error, "exit_code", ExitCode.USAGE))
+    message = _add_rejected_value(message, error.__cause__)
+    hint = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
+    if hint:
+        message = re.sub(_TYPER_OPTION_HINT, "", message)
+    message = re.sub(_TYPER_COMMAND_HINT, "", message)
+    return message, hint or f"{path} --help", int(getattr(error, "exit_code", ExitCode.USAGE))

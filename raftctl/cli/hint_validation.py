@@ -19,39 +19,39 @@ from raftctl.cli import root
 from raftctl.cli.options import GlobalOptions
 from raftd.errors import RaftdError
 
-_START = r"(?<![\w./-])raftctl (?=\S)"
-_WORD = r"""\s*((?:'[^']*'|"[^"]*"|[^\s'"`])+)"""
-_ENDS = ",;:)."
+_COMMAND_START = r"(?<![\w./-])raftctl (?=\S)"
+_ARGUMENT = r"""\s*((?:'[^']*'|"[^"]*"|[^\s'"`])+)"""
+_TERMINATORS = ",;:)."
 """A word of a message that ends with one of these is the last word of a command."""
 _PLACEHOLDERS = r"(?a)([\w@%+=:./-]*\{\w*\})+[\w@%+=:./-]*"
 _OPERATORS = frozenset({"|", "||", "&&", "&", ">", ">>", "<", "..."})
 
 
-def parse(words: Sequence[str]) -> Any:
+def parse(argv: Sequence[str]) -> Any:
     """Parse a command line as if it was typed after ``raftctl``, and return typer's context. Runs nothing.
 
     Raises:
         Exception: what ``raftctl`` would report: a `RaftdError`, or an error of typer.
     """
-    command, name, left = root.get_root(), "raftctl", list(words)
+    command, name, remaining = root.get_root(), "raftctl", list(argv)
     context = None
-    options = GlobalOptions(tuple(words))
+    options = GlobalOptions(tuple(argv))
     while True:
         # The parser empties the list that it gets.
-        context = command.make_context(name, list(left), parent=context, obj=options)
+        context = command.make_context(name, list(remaining), parent=context, obj=options)
         if not hasattr(command, "get_command"):
             return context
-        _, left, _ = command.make_parser(context).parse_args(list(left))
-        if not left:
+        _, remaining, _ = command.make_parser(context).parse_args(list(remaining))
+        if not remaining:
             return context
-        name, command, left = command.resolve_command(context, left)
+        name, command, remaining = command.resolve_command(context, remaining)
 
 
-def is_valid(words: Sequence[str]) -> bool:
+def is_valid(argv: Sequence[str]) -> bool:
     """Return whether ``raftctl`` accepts a command line. Only the parser is asked, not the cluster."""
     try:
         with contextlib.redirect_stdout(io.StringIO()):  # the parser prints the text of --help
-            parse(words)
+            parse(argv)
     except typer.Exit:  # after --help or --version
         return True
     except RaftdError:
@@ -64,14 +64,14 @@ def is_valid(words: Sequence[str]) -> bool:
     return True
 
 
-def format_command(words: Sequence[str]) -> str:
+def format_command(argv: Sequence[str]) -> str:
     """Return the command line with these words after ``raftctl``; empty if ``raftctl`` would not accept it."""
-    return " ".join(map(_quoted, ("raftctl", *words))) if is_valid(words) else ""
+    return " ".join(map(_quote, ("raftctl", *argv))) if is_valid(argv) else ""
 
 
-def _quoted(word: str) -> str:
+def _quote(arg: str) -> str:
     """Return a word as it is typed in a shell. Braces need no quotes if a single name or nothing is between them."""
-    return word if re.fullmatch(_PLACEHOLDERS, word) else shlex.quote(word)
+    return arg if re.fullmatch(_PLACEHOLDERS, arg) else shlex.quote(arg)
 
 
 def extract_commands(text: str) -> Iterator[list[str]]:
@@ -79,13 +79,15 @@ def extract_commands(text: str) -> Iterator[list[str]]:
 
     A command ends at a comma, colon, semicolon, full stop, closing parenthesis or backtick, and at the end of the text.
     """
-    word = re.compile(_WORD)
-    for start in re.finditer(_START, text):
-        words: list[str] = []
-        at = start.end()
-        while (found := word.match(text, at)) is not None and found[1] not in _OPERATORS:
-            at = found.end()
-            words.append(found[1].rstrip(_ENDS) or found[1][:-1])  # `--project .,` ends with the word `.`
-            if found[1][-1] in _ENDS:
+    pattern = re.compile(_ARGUMENT)
+    for start in re.finditer(_COMMAND_START, text):
+        argv: list[str] = []
+        position = start.end()
+        while (match := pattern.match(text, position)) is not None and match[1] not in _OPERATORS:
+            position = match.end()
+            argv.append(
+                match[1].rstrip(_TERMINATORS) or match[1][:-1]
+            )  # `--project .,` ends with the word `.`
+            if match[1][-1] in _TERMINATORS:
                 break
-        yield shlex.split(" ".join(words))
+        yield shlex.split(" ".join(argv))

@@ -19,7 +19,7 @@ MAX_STREAM_BYTES = 64 * 1024 * 1024
 MIN_FREE_BYTES = 1 << 30
 """Copies of streams leave this much of the disk for other programs."""
 
-_PIECE_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 
 
 def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
@@ -36,12 +36,12 @@ def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | No
                 raise UsageError(f"{path} has more than {max_bytes >> 20} MiB")
             return path.read_bytes()
         with path.open("rb") as stream:
-            return _read_some(stream, str(path), timeout_s)
+            return _read_bounded(stream, str(path), timeout_s)
 
 
 def read_stdin(timeout_s: float | None = None) -> bytes:
     """Return the contents of standard input. Raises the same errors as `read_file`."""
-    return _read_some(sys.stdin.buffer, "standard input", timeout_s)
+    return _read_bounded(sys.stdin.buffer, "standard input", timeout_s)
 
 
 def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
@@ -52,36 +52,36 @@ def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[by
     """
     # Without Python's buffer, which cannot tell the end of a non-blocking pipe from a pause of its writer.
     file = getattr(stream, "raw", stream)
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     while True:
         with interrupts.interruptible():
             if timeout_s is not None and not file.seekable():
-                left_s = began_s + timeout_s - time.monotonic()
-                if left_s <= 0 or not select.select([file], [], [], left_s)[0]:
+                remaining_s = started_s + timeout_s - time.monotonic()
+                if remaining_s <= 0 or not select.select([file], [], [], remaining_s)[0]:
                     raise CliError(
                         f"timed out after {timeout_s:g} s: the input has not ended, so nothing was submitted",
                         "a longer --timeout; or, if the program needs no input: </dev/null",
                         ExitCode.WAIT_TIMED_OUT,
                     )
-            piece = file.read(_PIECE_BYTES)
-            if piece is None and timeout_s is None:  # another program has made the pipe non-blocking
+            chunk = file.read(_CHUNK_BYTES)
+            if chunk is None and timeout_s is None:  # another program has made the pipe non-blocking
                 select.select([file], [], [])
-        if piece == b"":
+        if chunk == b"":
             return
-        if piece is not None:
-            yield piece
+        if chunk is not None:
+            yield chunk
 
 
-def read_prefix(source: Iterator[bytes], size_bytes: int) -> bytes:
+def read_prefix(chunks: Iterator[bytes], size_bytes: int) -> bytes:
     """Join pieces until there are more than `size_bytes` bytes, or until their end."""
-    found = bytearray()
-    while len(found) <= size_bytes and (piece := next(source, b"")):
-        found += piece
-    return bytes(found)
+    data = bytearray()
+    while len(data) <= size_bytes and (chunk := next(chunks, b"")):
+        data += chunk
+    return bytes(data)
 
 
-def _read_some(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
-    found = read_prefix(iter_chunks(stream, timeout_s), MAX_STREAM_BYTES)
-    if len(found) > MAX_STREAM_BYTES:
+def _read_bounded(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
+    data = read_prefix(iter_chunks(stream, timeout_s), MAX_STREAM_BYTES)
+    if len(data) > MAX_STREAM_BYTES:
         raise UsageError(f"{name} has more than {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
-    return found
+    return data

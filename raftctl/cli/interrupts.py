@@ -22,41 +22,41 @@ If a wrapper script has started the command, the terminal sends the signal to bo
 """
 
 
-class _Handler:
+class _DebouncedHandler:
     """A handler of SIGINT that calls `react` once for each Ctrl-C."""
 
     _pressed_at_s = -math.inf  # shared, because the handler can be replaced between two signals
 
-    def __init__(self, react: Callable[[], None]) -> None:
-        self._react = react
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
 
-    def __call__(self, number: int, frame: FrameType | None) -> None:
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
         now_s = time.monotonic()
-        if now_s - _Handler._pressed_at_s >= DEBOUNCE_S:
-            _Handler._pressed_at_s = now_s
-            self._react()
+        if now_s - _DebouncedHandler._pressed_at_s >= DEBOUNCE_S:
+            _DebouncedHandler._pressed_at_s = now_s
+            self._callback()
 
 
 def install() -> None:
     """Let Ctrl-C raise KeyboardInterrupt from now on. If a module is being imported, raise it after the import."""
-    signal.signal(signal.SIGINT, _Handler(_raise_outside_of_imports))
+    signal.signal(signal.SIGINT, _DebouncedHandler(_raise_after_import))
 
 
 @contextmanager
-def handle_with(react: Callable[[], None]) -> Iterator[None]:
-    """Call `react` for each Ctrl-C in this block, instead of raising KeyboardInterrupt.
+def handle_with(callback: Callable[[], None]) -> Iterator[None]:
+    """Call `callback` for each Ctrl-C in this block, instead of raising KeyboardInterrupt.
 
-    Do nothing if the signal is ignored, or if this is not the main thread. `react` can run between any two statements.
+    Do nothing if the signal is ignored, or if this is not the main thread. `callback` can run between any two statements.
     """
-    before = signal.getsignal(signal.SIGINT)
-    if not callable(before) or threading.current_thread() is not threading.main_thread():
+    previous = signal.getsignal(signal.SIGINT)
+    if not callable(previous) or threading.current_thread() is not threading.main_thread():
         yield
         return
-    signal.signal(signal.SIGINT, _Handler(react))
+    signal.signal(signal.SIGINT, _DebouncedHandler(callback))
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous)
 
 
 def interruptible() -> AbstractContextManager[None]:
@@ -64,31 +64,31 @@ def interruptible() -> AbstractContextManager[None]:
 
     Use it around code that blocks the event loop, such as reading stdin. Cancelling the coroutine would not end it.
     """
-    return handle_with(_raise_outside_of_imports)
+    return handle_with(_raise_after_import)
 
 
-def _raise_outside_of_imports() -> None:
+def _raise_after_import() -> None:
     """Raise KeyboardInterrupt now, or when the current import has ended. A second call during this import raises."""
-    importing = _outermost_import()
+    import_frame = _find_import_frame()
     # This is also true under a profiler, whose function must not be replaced.
-    is_waiting_already = sys.getprofile() is not None
-    if importing is None or is_waiting_already:
+    is_deferred = sys.getprofile() is not None
+    if import_frame is None or is_deferred:
         raise KeyboardInterrupt
 
-    def raise_at_end(frame: FrameType, event: str, _: object) -> None:
-        if frame is importing and event == "return":
+    def raise_on_return(frame: FrameType, event: str, _: object) -> None:
+        if frame is import_frame and event == "return":
             raise KeyboardInterrupt
 
     # Python calls this function whenever a function begins or ends, and removes it when it raises an exception.
-    sys.setprofile(raise_at_end)
+    sys.setprofile(raise_on_return)
 
 
-def _outermost_import() -> FrameType | None:
+def _find_import_frame() -> FrameType | None:
     """Return the frame with which the current ``import`` statement has begun; None if nothing is being imported."""
-    found: FrameType | None = None
+    outermost: FrameType | None = None
     frame: FrameType | None = sys._getframe()  # noqa: SLF001  # documented API
     while frame is not None:
         if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-            found = frame
+            outermost = frame
         frame = frame.f_back
-    return found
+    return outermost

@@ -20,7 +20,7 @@ from raftctl.errors import UsageError
 from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
 
-_ANY_FILE = frozenset({"render", "result"})  # commands whose -o may also be a file to write
+_FILE_OUTPUT_COMMANDS = frozenset({"render", "result"})  # commands whose -o may also be a file to write
 
 
 class OutputFormat(StrEnum):
@@ -63,15 +63,15 @@ class GlobalOptions(Struct):
         if name == "timeout":
             self.explicit_timeout_s = parse_duration_ms(value) / 1000
         elif name == "output":
-            for word in value:
-                if word in set(OutputFormat):
-                    self.format, self.has_format = OutputFormat(word), True
+            for arg in value:
+                if arg in set(OutputFormat):
+                    self.format, self.has_format = OutputFormat(arg), True
                 elif (
-                    word == "yaml"
+                    arg == "yaml"
                 ):  # an earlier format; `result -o yaml` must not write a file with this name
                     raise UsageError("-o yaml was removed", "-o json, which every YAML parser reads")
                 else:
-                    self.output_file = Path(word)
+                    self.output_file = Path(arg)
         elif name == "address":
             self.target = self.target.with_address(value)
         elif name in ("cluster", "join_file"):
@@ -88,8 +88,8 @@ class GlobalOptions(Struct):
 
     def timeout_s(self, default_s: float | None = None) -> float:
         """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
-        chosen_s = self.configured_timeout_s(default_s)
-        return DEFAULT_TIMEOUT_S if chosen_s is None else chosen_s
+        configured_s = self.configured_timeout_s(default_s)
+        return DEFAULT_TIMEOUT_S if configured_s is None else configured_s
 
     def configured_timeout_s(self, default_s: float | None = None) -> float | None:
         """Return the same as `timeout_s`, but None instead of 10 s: then the client of the cluster chooses."""
@@ -97,8 +97,8 @@ class GlobalOptions(Struct):
             return self.explicit_timeout_s
         if default_s is not None:
             return default_s
-        chosen = defaults.get_setting("timeout")
-        return None if chosen is None else parse_duration_ms(chosen.value) / 1000
+        setting = defaults.get_setting("timeout")
+        return None if setting is None else parse_duration_ms(setting.value) / 1000
 
     def cluster_name(self) -> str:
         """Return the name of the local cluster that this command line means.
@@ -137,37 +137,37 @@ def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOpt
     Raises:
         UsageError: ``-o`` names a file but this command writes none, or an option is empty.
     """
-    options = _kept(ctx)
+    options = _get_options(ctx)
     if cluster is not None:
         options.set_option("cluster", cluster)
-    _refuse_empty_options(ctx)
-    if not options.has_format and (chosen := defaults.get_setting("output")) is not None:
-        if chosen.value not in set(OutputFormat):
+    _reject_empty_options(ctx)
+    if not options.has_format and (setting := defaults.get_setting("output")) is not None:
+        if setting.value not in set(OutputFormat):
             raise UsageError(
-                f"{chosen.value!r} in {chosen.source} is not an output format",
+                f"{setting.value!r} in {setting.source} is not an output format",
                 f"one of: {', '.join(OutputFormat)}",
             )
-        options.format = OutputFormat(chosen.value)
+        options.format = OutputFormat(setting.value)
     if options.format is OutputFormat.CSV and not ctx.command_path.endswith("task list"):
         raise UsageError("only task list has -o csv", "-o json")
-    if options.output_file is not None and ctx.info_name not in _ANY_FILE:
-        instead = "-o table, wide, json or name"
+    if options.output_file is not None and ctx.info_name not in _FILE_OUTPUT_COMMANDS:
+        hint = "-o table, wide, json or name"
         if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
-            instead = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
-        raise UsageError(f"-o {options.output_file} is not an output format", instead)
+            hint = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
+        raise UsageError(f"-o {options.output_file} is not an output format", hint)
     return options
 
 
-def _refuse_empty_options(ctx: typer.Context) -> None:
-    """Raise UsageError if an option of this command is empty. Global options are checked in `_keep`."""
+def _reject_empty_options(ctx: typer.Context) -> None:
+    """Raise UsageError if an option of this command is empty. Global options are checked in `_store_option`."""
     for parameter in ctx.command.params:
         name = parameter.name or ""
         source = ctx.get_parameter_source(name)
         if parameter.param_type_name == "option" and source is not None and source.name == "COMMANDLINE":
-            _refuse_empty(parameter.opts[0], ctx.params.get(name))
+            _reject_empty(parameter.opts[0], ctx.params.get(name))
 
 
-def _refuse_empty(option: str, value: Any) -> None:
+def _reject_empty(option: str, value: Any) -> None:
     """Raise UsageError if a value of an option is empty.
 
     An empty value usually comes from a shell variable that is not set: ``--job "$JOB"`` must not select every job.
@@ -176,46 +176,52 @@ def _refuse_empty(option: str, value: Any) -> None:
         raise UsageError(f"{option} is empty", f"leave out {option}, or give it a value")
 
 
-def _kept(ctx: typer.Context) -> GlobalOptions:
-    found = ctx.find_root().obj
-    assert isinstance(found, GlobalOptions), "raftctl.cli.root puts the GlobalOptions into every context"
-    return found
+def _get_options(ctx: typer.Context) -> GlobalOptions:
+    options = ctx.find_root().obj
+    assert isinstance(options, GlobalOptions), "raftctl.cli.root puts the GlobalOptions into every context"
+    return options
 
 
 # --- the options -----------------------------------------------------------------------------------------------------
 
 
-def _keep(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
+def _store_option(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     """Store the value of a global option in the `GlobalOptions`.
 
     Typer calls this for the options before the command, and again for those after it. A missing option changes nothing.
     """
-    _refuse_empty(param.opts[0], value)
+    _reject_empty(param.opts[0], value)
     if value:
-        _kept(ctx).set_option(param.name or "", value)
+        _get_options(ctx).set_option(param.name or "", value)
     return value
 
 
-def _option(*names: str, help: str, metavar: str | None = None, multiple: bool = False) -> tuple[Any, Any]:
+def _declare_option(
+    *names: str, help: str, metavar: str | None = None, multiple: bool = False
+) -> tuple[Any, Any]:
     """Return the type and the declaration of a global option. Without `metavar`, it takes no value."""
-    kind = bool if metavar is None else list[str] if multiple else str
+    annotation = bool if metavar is None else list[str] if multiple else str
     default = False if metavar is None else None
-    return kind, typer.Option(default, *names, help=help, metavar=metavar, callback=_keep, expose_value=False)
+    return annotation, typer.Option(
+        default, *names, help=help, metavar=metavar, callback=_store_option, expose_value=False
+    )
 
 
 def build_global_parameters() -> list[Any]:
     """Return new parameters to add to a command. Their values go to `GlobalOptions`, not to the command's function."""
     formats = "table, wide, json or name; for task list also csv."
-    declared = {
-        "cluster": _option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
-        "join_file": _option(
+    declarations = {
+        "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
+        "join_file": _declare_option(
             "--join-file", metavar="FILE", help="Use the cluster that this file belongs to."
         ),
-        "address": _option("--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."),
-        "output": _option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
-        "quiet": _option("--quiet", "-q", help="Print only ids or names, and no messages."),
-        "verbose": _option("--verbose", "-v", help="Print progress, and the traceback of an error."),
-        "timeout": _option("--timeout", metavar="10s", help="How long to wait for the answer."),
-        "no_color": _option("--no-color", help="Print no colours, as with NO_COLOR=1."),
+        "address": _declare_option(
+            "--address", metavar="HOST:PORT,...", help="Ask these nodes of the cluster."
+        ),
+        "output": _declare_option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),
+        "quiet": _declare_option("--quiet", "-q", help="Print only ids or names, and no messages."),
+        "verbose": _declare_option("--verbose", "-v", help="Print progress, and the traceback of an error."),
+        "timeout": _declare_option("--timeout", metavar="10s", help="How long to wait for the answer."),
+        "no_color": _declare_option("--no-color", help="Print no colours, as with NO_COLOR=1."),
     }
-    return build_options(declared)
+    return build_options(declarations)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 """Names of tools that people leave in front of a command: ``raftctl docker ps``."""
 
-_EXAMPLES = {
+_EQUIVALENTS = {
     "exec, salloc, time, run -i, run -it, run --rm, run --pty": "raftctl run PROGRAM",
     "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach": "raftctl run -d PROGRAM",
     "parallel, xargs, run -P": "raftctl run --each-line FILE --at-once 4 PROGRAM {}",
@@ -45,10 +45,10 @@ _EXAMPLES = {
 }
 """The first words of a command line, or a command and an option that it does not have. Commas separate them."""
 
-_BY_WORDS = {words: example for row, example in _EXAMPLES.items() for words in row.split(", ")}
+_BY_PREFIX = {prefix: example for row, example in _EQUIVALENTS.items() for prefix in row.split(", ")}
 
 
-def find_equivalent(words: Sequence[str]) -> str:
+def find_equivalent(argv: Sequence[str]) -> str:
     """Return the example for the longest beginning of these words that is in the table; empty if there is none."""
-    own = words[1:] if words and words[0] in _TOOLS else words
-    return next(filter(None, (_BY_WORDS.get(" ".join(own[:length])) for length in (3, 2, 1))), "")
+    args = argv[1:] if argv and argv[0] in _TOOLS else argv
+    return next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")

@@ -39,7 +39,7 @@ def emit(
     options: GlobalOptions,
     value: Any,
     names: Iterable[str],
-    draw: Callable[[], RenderableType | str],
+    render: Callable[[], RenderableType | str],
     *,
     brief: Callable[[], RenderableType | str] | None = None,
 ) -> None:
@@ -52,7 +52,7 @@ def emit(
         brief: returns the answer for ``-q``, if names are not enough.
 
     Raises:
-        CliError: the answer could not be written to stdout. If `draw` returns text, the error contains this text. So
+        CliError: the answer could not be written to stdout. If `render` returns text, the error contains this text. So
             the user learns, for example, that t3 was submitted, and does not submit it again.
     """
     _progress_line.remove()
@@ -62,15 +62,17 @@ def emit(
         elif options.format is OutputFormat.NAME or (options.quiet and brief is None):
             write_data("".join(f"{name}\n" for name in names))
         else:
-            _show_drawn(brief() if options.quiet and brief is not None else draw())
+            _show_renderable(brief() if options.quiet and brief is not None else render())
         sys.stdout.flush()
     except OSError as error:
-        said = draw()
-        if not isinstance(said, str) or not said:
+        text = render()
+        if not isinstance(text, str) or not text:
             raise
-        done = "; ".join(said.splitlines())
-        why = error.strerror
-        raise CliError(f"{done}, but this message could not be written to standard output: {why}") from error
+        summary = "; ".join(text.splitlines())
+        reason = error.strerror
+        raise CliError(
+            f"{summary}, but this message could not be written to standard output: {reason}"
+        ) from error
 
 
 def unwrap_single(values: list[Any]) -> Any:
@@ -78,11 +80,11 @@ def unwrap_single(values: list[Any]) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def _show_drawn(drawn: RenderableType | str) -> None:
-    if not isinstance(drawn, str):
-        make_console().print(drawn, crop=False)
-    elif drawn:
-        show(drawn)
+def _show_renderable(renderable: RenderableType | str) -> None:
+    if not isinstance(renderable, str):
+        make_console().print(renderable, crop=False)
+    elif renderable:
+        show(renderable)
 
 
 def require_streamable(options: GlobalOptions) -> None:
@@ -107,13 +109,13 @@ def write_data(text: str) -> None:
 def show(text: str) -> None:
     """Print text for people to stdout."""
     _progress_line.remove()
-    typer.echo(_lines(text))
+    typer.echo(_sanitize_lines(text))
 
 
 def show_log(text: str) -> None:
     """Print a part of a log file to stdout: it may begin and end in the middle of a line."""
     _progress_line.remove()
-    typer.echo(_lines(text), nl=False)
+    typer.echo(_sanitize_lines(text), nl=False)
 
 
 def write_output(data: bytes, *, stderr: bool = False) -> None:
@@ -122,13 +124,13 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
     stream = sys.stderr if stderr else sys.stdout
     stream.flush()
     file = getattr(stream.buffer, "raw", stream.buffer)
-    left = memoryview(data)
+    remaining = memoryview(data)
     # Write without Python's buffer. It has a lock, and if this thread waits for a slow reader, raftctl could not end.
-    while left:
-        written = file.write(left)
+    while remaining:
+        written = file.write(remaining)
         if written is None:  # another program has made stdout non-blocking, and the pipe is full
             select.select([], [file], [])
-        left = left[written or 0 :]
+        remaining = remaining[written or 0 :]
 
 
 def notify(options: GlobalOptions, text: str) -> None:
@@ -149,15 +151,15 @@ def print_error(text: str, *, title: str = "") -> None:
     """
     _progress_line.remove()
     if title:
-        red = sys.stderr.isatty() and "NO_COLOR" not in os.environ
-        title = f"{typer.style(title, fg='red') if red else title} "
+        use_colour = sys.stderr.isatty() and "NO_COLOR" not in os.environ
+        title = f"{typer.style(title, fg='red') if use_colour else title} "
     try:
-        typer.echo(title + _lines(text), err=True)
+        typer.echo(title + _sanitize_lines(text), err=True)
     except OSError:
         _discard(sys.stderr)
 
 
-def _lines(text: str) -> str:
+def _sanitize_lines(text: str) -> str:
     """Return the text with all control characters escaped, except line breaks."""
     return "\n".join(map(sanitize, text.split("\n")))
 
@@ -172,9 +174,9 @@ def flush_or_discard() -> None:
 
 
 def _discard(stream: TextIO) -> None:
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, stream.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, stream.fileno())
+    os.close(devnull)
 
 
 # --- progress --------------------------------------------------------------------------------------------------------
@@ -190,17 +192,17 @@ class _ProgressLine:
     def __init__(self) -> None:
         self._live: Live | None = None
 
-    def show(self, drawn: RenderableType) -> None:
+    def show(self, renderable: RenderableType) -> None:
         """Replace the content of the line; draw the line if it is not there."""
         if self._live is not None:
-            self._live.update(drawn)
+            self._live.update(renderable)
             return
         from rich.live import Live
 
         self._live = Live(
-            drawn,
+            renderable,
             console=make_console(stderr=True),
-            refresh_per_second=_REDRAWS,
+            refresh_per_second=_REFRESHES_PER_S,
             transient=True,
             redirect_stdout=False,  # not needed, because all functions that print remove this line first
             redirect_stderr=False,
@@ -214,7 +216,7 @@ class _ProgressLine:
             live.stop()
 
 
-_REDRAWS = 12.5
+_REFRESHES_PER_S = 12.5
 """How often per second the progress line is redrawn: enough for a spinner."""
 
 _progress_line = _ProgressLine()
@@ -223,8 +225,8 @@ _progress_line = _ProgressLine()
 @contextlib.contextmanager
 def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
-    with live_line(options) as draw:
-        if draw is not None:
+    with live_line(options) as render:
+        if render is not None:
             from rich.spinner import Spinner
             from rich.text import Text
 
@@ -232,17 +234,17 @@ def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
 
             def spin(text: str) -> None:
                 spinner.update(text=Text(text))
-                draw(spinner)
+                render(spinner)
 
             yield spin
             return
-    last = ""
+    previous = ""
 
     def print_line(text: str) -> None:
-        nonlocal last
-        if options.verbose and not options.quiet and text != last:
+        nonlocal previous
+        if options.verbose and not options.quiet and text != previous:
             print_error(text)
-        last = text
+        previous = text
 
     yield print_line
 
@@ -264,17 +266,17 @@ def make_console(*, stderr: bool = False) -> Console:
     from raftctl.views.style import SafeConsole
 
     stream = sys.stderr if stderr else sys.stdout
-    return SafeConsole(file=stream, width=None if stream.isatty() else _width_of_pipe())
+    return SafeConsole(file=stream, width=None if stream.isatty() else _pipe_width())
 
 
 def stdout_width() -> int:
     """Return how many columns a line on stdout can have."""
-    return shutil.get_terminal_size().columns if sys.stdout.isatty() else _width_of_pipe()
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else _pipe_width()
 
 
-def _width_of_pipe() -> int:
-    wanted = os.environ.get("COLUMNS", "")
-    return min(max(int(wanted), 40), UNLIMITED_WIDTH) if wanted.isdecimal() else UNLIMITED_WIDTH
+def _pipe_width() -> int:
+    columns = os.environ.get("COLUMNS", "")
+    return min(max(int(columns), 40), UNLIMITED_WIDTH) if columns.isdecimal() else UNLIMITED_WIDTH
 
 
 def is_interactive() -> bool:

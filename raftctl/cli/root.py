@@ -33,7 +33,7 @@ class CommandEntry(NamedTuple):
     command: str | None = None
 
 
-_DESCRIBED = {
+_HELP_SECTIONS = {
     "Every day": {
         "run": CommandEntry("submit.run", "Run a program on the cluster; with -d, in the background"),
         "status": CommandEntry("status.command", "Show the leader, running tasks and free nodes"),
@@ -62,7 +62,7 @@ _DESCRIBED = {
 }
 """The commands that have a line in ``raftctl --help``, by section. The help must fit into 40 lines."""
 
-_MORE = {
+_OTHER_COMMANDS = {
     "backup": CommandEntry("backup", "Write all tasks, inputs and results to a file"),
     "bench": CommandEntry("bench.command", "Measure how fast a cluster is, and what limits it"),
     "blob": CommandEntry("blob", "Store files in the cluster, and get them anywhere"),
@@ -83,7 +83,9 @@ _MORE = {
 }
 """The commands of which ``raftctl --help`` shows only the names."""
 
-COMMANDS = {name: word for section in (*_DESCRIBED.values(), _MORE) for name, word in section.items()}
+COMMANDS = {
+    name: entry for section in (*_HELP_SECTIONS.values(), _OTHER_COMMANDS) for name, entry in section.items()
+}
 
 LOCAL_COMMANDS = {
     *("kill", "partition", "isolate", "heal", "chaos"),
@@ -108,53 +110,53 @@ ALIASES = {
 """Other spellings, and the whole command. Some are from Slurm and docker. No help lists them."""
 
 _EPILOG = "All commands accept the options that `raftctl --help` lists."
-_EXAMPLES = r"(?m)^( *)(Examples?:)$"
+_EXAMPLES_HEADING = r"(?m)^( *)(Examples?:)$"
 
 
-def _with_global_options(command: Any, parameters: Sequence[Any]) -> Any:
+def _add_global_options(command: Any, parameters: Sequence[Any]) -> Any:
     """Add the global options to a command and its subcommands, except options that a command defines itself."""
-    taken = {name for parameter in command.params for name in parameter.opts}
+    declared_flags = {name for parameter in command.params for name in parameter.opts}
     for parameter in parameters:
-        if taken.isdisjoint(parameter.opts):
+        if declared_flags.isdisjoint(parameter.opts):
             command.params.append(parameter)
     for parameter in command.params:
         if parameter.param_type_name == "argument":
             parameter.display_type_rich = lambda **_: ""  # typer would print `<str>` after each argument
     command.rich_markup_mode = None
     # click keeps the line breaks of a paragraph that begins with \b.
-    command.help = re.sub(_EXAMPLES, "\\1\b\n\\1\\2", command.help or "") or None
+    command.help = re.sub(_EXAMPLES_HEADING, "\\1\b\n\\1\\2", command.help or "") or None
     command.epilog = command.epilog or _EPILOG
     command.context_settings = {"help_option_names": ["-h", "--help"], **(command.context_settings or {})}
-    for below in getattr(command, "commands", {}).values():
-        _with_global_options(below, parameters)
+    for subcommand in getattr(command, "commands", {}).values():
+        _add_global_options(subcommand, parameters)
     return command
 
 
 def load_command(name: str) -> Any:
     """Import and return a top-level command or group."""
-    word = COMMANDS[name]
-    module = importlib.import_module(f"raftctl.commands.{word.module}")
+    entry = COMMANDS[name]
+    module = importlib.import_module(f"raftctl.commands.{entry.module}")
     command: Any = typer.main.get_command(module.app.typer)
-    return command if word.command is None else command.commands[word.command]
+    return command if entry.command is None else command.commands[entry.command]
 
 
 @cache
-def _full_command(name: str) -> Any:
+def _load_with_options(name: str) -> Any:
     """Return a top-level command or group with the global options."""
     parameters = build_global_parameters()
     for parameter in parameters:
         parameter.hidden = True  # only `raftctl --help` lists these options; other help texts refer to it
-    return _with_global_options(load_command(name), parameters)
+    return _add_global_options(load_command(name), parameters)
 
 
-class _Root(typer.core.TyperGroup):
+class _LazyGroup(typer.core.TyperGroup):
     """The root group: it lists the commands in `COMMANDS`, and imports a command's module when the command is used."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        return _full_command(cmd_name) if cmd_name in COMMANDS else None
+        return _load_with_options(cmd_name) if cmd_name in COMMANDS else None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Replace a short form by the whole command, so that help and errors show it."""
@@ -164,11 +166,11 @@ class _Root(typer.core.TyperGroup):
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the commands before the global options, and leave out ``--help`` and ``--version``."""
-        for title, words in _DESCRIBED.items():
+        for title, entries in _HELP_SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(10), word.help) for name, word in words.items()])
+                formatter.write_dl([(name.ljust(10), entry.help) for name, entry in entries.items()])
         with formatter.section("More, each with its own --help"):
-            formatter.write_text(", ".join(_MORE))
+            formatter.write_text(", ".join(_OTHER_COMMANDS))
         with formatter.section("Options of all commands"):
             formatter.write_dl([parameter.get_help_record(ctx) for parameter in build_global_parameters()])
 
@@ -188,7 +190,7 @@ def _show_version(value: bool) -> None:
         raise typer.Exit(0)
 
 
-app = typer.Typer(cls=_Root, add_completion=False, rich_markup_mode=None, no_args_is_help=False)
+app = typer.Typer(cls=_LazyGroup, add_completion=False, rich_markup_mode=None, no_args_is_help=False)
 
 
 @app.callback(invoke_without_command=True)

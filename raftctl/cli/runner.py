@@ -27,13 +27,13 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
     A second Ctrl-C also interrupts the code that cleans up.
     """
-    presses = 0
+    sigint_count = 0
     main: asyncio.Task[T] | None = None
 
     def interrupt() -> None:
-        nonlocal presses
-        presses += 1
-        if presses > 1:
+        nonlocal sigint_count
+        sigint_count += 1
+        if sigint_count > 1:
             raise KeyboardInterrupt
         if main is not None and not main.done():
             main.cancel()
@@ -43,12 +43,12 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     with interrupts.handle_with(interrupt), runner:
         loop = runner.get_loop()
         main = loop.create_task(coroutine)
-        if presses:
+        if sigint_count:
             main.cancel()
         try:
             result = loop.run_until_complete(main)
         except asyncio.CancelledError:
-            if presses:
+            if sigint_count:
                 raise KeyboardInterrupt from None
             raise
         except KeyboardInterrupt:
@@ -56,7 +56,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
             if asyncio.all_tasks(loop):
                 loop.call_later(CLEANUP_TIMEOUT_S, signal.default_int_handler, signal.SIGINT, None)
             raise
-    if presses and not main.cancelling():  # Ctrl-C came after the coroutine had ended
+    if sigint_count and not main.cancelling():  # Ctrl-C came after the coroutine had ended
         raise KeyboardInterrupt
     return result
 
@@ -72,10 +72,10 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
         async with asyncio.TaskGroup() as group:
             yield group
     except BaseExceptionGroup as failures:
-        first: BaseException = failures
-        while isinstance(first, BaseExceptionGroup):
-            first = first.exceptions[0]
-        raise first from None
+        error: BaseException = failures
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        raise error from None
 
 
 @asynccontextmanager
@@ -112,16 +112,16 @@ async def _wait_until_stdout_closes() -> None:
 def capture_signals() -> Iterator[asyncio.Queue[int]]:
     """Collect the signals that would end this process. Those that are ignored, for example by nohup, stay ignored."""
     loop, signals = asyncio.get_running_loop(), asyncio.Queue[int]()
-    caught = {
-        number: handler
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        if (handler := signal.getsignal(number)) is not signal.SIG_IGN
+    previous_handlers = {
+        signum: handler
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        if (handler := signal.getsignal(signum)) is not signal.SIG_IGN
     }
-    for number in caught:
-        loop.add_signal_handler(number, signals.put_nowait, number)
+    for signum in previous_handlers:
+        loop.add_signal_handler(signum, signals.put_nowait, signum)
     try:
         yield signals
     finally:
-        for number, handler in caught.items():
-            loop.remove_signal_handler(number)  # this installs Python's default, and not the earlier handler
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            loop.remove_signal_handler(signum)  # this installs Python's default, and not the earlier handler
+            signal.signal(signum, handler)

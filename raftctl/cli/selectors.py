@@ -19,40 +19,42 @@ class IdKind(Enum):
 
 
 async def resolve_ids(
-    client: AsyncClient, words: Iterable[str], want: IdKind = IdKind.ALL, **how: bool
+    client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: bool
 ) -> list[str]:
     """Return all ids that these words mean, each once. The options and errors are those of `names.find`."""
-    found = await selectors.resolve(client, words, prefer_jobs=want is IdKind.JOBS, **how)
-    ids, stale = [ident for one in found for ident in one.ids], how.get("stale", False)
+    resolutions = await selectors.resolve(client, args, prefer_jobs=kind is IdKind.JOBS, **flags)
+    ids, stale = [ident for item in resolutions for ident in item.ids], flags.get("stale", False)
     return list(
-        dict.fromkeys([one for ident in ids for one in await _convert(client, ident, want, stale=stale)])
+        dict.fromkeys([item for ident in ids for item in await _convert_id(client, ident, kind, stale=stale)])
     )
 
 
 async def resolve_newest(
-    options: GlobalOptions, client: AsyncClient, words: Iterable[str], **how: bool
+    options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: bool
 ) -> list[str]:
     """Do the same as `resolve_ids`, but take only the newest task or job of each name, and print a note about others."""
-    found = await selectors.resolve(client, words, **how)
-    warn_ambiguous(options, found, only_newest=True)
-    return list(dict.fromkeys(one.newest for one in found))
+    resolutions = await selectors.resolve(client, args, **flags)
+    warn_ambiguous(options, resolutions, only_newest=True)
+    return list(dict.fromkeys(resolution.newest for resolution in resolutions))
 
 
 def warn_ambiguous(
-    options: GlobalOptions, found: Iterable[selectors.Resolution], *, only_newest: bool = False
+    options: GlobalOptions, resolutions: Iterable[selectors.Resolution], *, only_newest: bool = False
 ) -> None:
     """Print a note for each name that may not mean what the user expects."""
-    for one in found:
-        if one.age:
-            output.notify(options, f"note: {one.name} means {one.newest}, which ended {one.age}")
-        if only_newest and one.ambiguity_warning:
-            output.notify(options, f"note: {one.ambiguity_warning}")
+    for resolution in resolutions:
+        if resolution.age:
+            output.notify(
+                options, f"note: {resolution.name} means {resolution.newest}, which ended {resolution.age}"
+            )
+        if only_newest and resolution.ambiguity_warning:
+            output.notify(options, f"note: {resolution.ambiguity_warning}")
 
 
-async def _convert(client: AsyncClient, ident: str, want: IdKind, *, stale: bool) -> Iterable[str]:
+async def _convert_id(client: AsyncClient, ident: str, kind: IdKind, *, stale: bool) -> Iterable[str]:
     """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
-    if want is IdKind.TASKS and is_job(ident):
+    if kind is IdKind.TASKS and is_job(ident):
         return await client.current_task_ids(ident, stale=stale)
-    if want is IdKind.JOBS and not is_job(ident):
+    if kind is IdKind.JOBS and not is_job(ident):
         return [(await client.task(ident, stale=stale)).job_id or ident]
     return [ident]

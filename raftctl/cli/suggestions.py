@@ -34,18 +34,18 @@ _SYNONYMS = {
 }
 """For subcommands such as ``list`` in ``raftctl task list``: the names that other tools use for the same command."""
 
-_MAX_SHOWN = 3
-_CLOSE = 0.8
+_MAX_SUGGESTIONS = 3
+_SIMILARITY_CUTOFF = 0.8
 """How similar a word must be to a command to count as a typing error. With less, ``cron`` would become ``config``."""
 
 _UNKNOWN_COMMAND = r"(?i)no such command '(.*?)'"
 _UNKNOWN_OPTION = r"(?i)no such option: (\S+)"
-_EXTRA = r"(?i)unexpected extra arguments?(?:\(s\))? \((\S+).*\)"
+_EXTRA_ARGUMENT = r"(?i)unexpected extra arguments?(?:\(s\))? \((\S+).*\)"
 _EXAMPLE = r"(?m)^ +(raftctl .*?)(?: {2,}.*)?$"
-_IDS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"}
+_ID_PATTERNS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"}
 
 
-def suggest_correction(message: str, context: Any, words: Sequence[str]) -> str:
+def suggest_correction(message: str, context: Any, argv: Sequence[str]) -> str:
     """Return the commands to suggest; empty if there is no better one than ``--help``.
 
     Args:
@@ -53,39 +53,39 @@ def suggest_correction(message: str, context: Any, words: Sequence[str]) -> str:
         context: typer's context of the command or group that refused the words.
         words: everything that was typed after ``raftctl``.
     """
-    _, typed = _split_options(words, root.get_root())
+    _, args = _split_options(argv, root.get_root())
     unknown = re.search(_UNKNOWN_OPTION, message)
     group = context.command_path.split()[1:]
-    if example := (unknown and find_equivalent([*group, unknown[1]])) or find_equivalent(typed):
+    if example := (unknown and find_equivalent([*group, unknown[1]])) or find_equivalent(args):
         return example
-    lines = [line for meant in _meant(message, context, words) if (line := format_command(meant))]
-    if not lines and "missing argument 'ID" in message and (line := format_command([*words, "last"])):
+    lines = [line for guess in _find_candidates(message, context, argv) if (line := format_command(guess))]
+    if not lines and "missing argument 'ID" in message and (line := format_command([*argv, "last"])):
         return line
     if not lines and "missing argument" in message.lower():
-        return shown[1] if (shown := re.search(_EXAMPLE, context.command.help or "")) else ""
-    return ", or ".join(lines[:_MAX_SHOWN])
+        return match[1] if (match := re.search(_EXAMPLE, context.command.help or "")) else ""
+    return ", or ".join(lines[:_MAX_SUGGESTIONS])
 
 
-def _meant(message: str, context: Any, words: Sequence[str]) -> list[list[str]]:
+def _find_candidates(message: str, context: Any, argv: Sequence[str]) -> list[list[str]]:
     """Return the command lines that may have been meant, without ``raftctl``. They may be invalid."""
     group = context.command_path.removeprefix("raftctl").strip()
     if unknown := re.search(_UNKNOWN_COMMAND, message):
-        rest = _after(words, unknown[1])
-        return _of_group(group, unknown[1], rest) if group else _of_root(unknown[1], rest)
+        rest = _args_after(argv, unknown[1])
+        return _correct_subcommand(group, unknown[1], rest) if group else _correct_command(unknown[1], rest)
     if not group and re.search(_UNKNOWN_OPTION, message):
-        return _options_last(words)
-    if extra := re.search(_EXTRA, message):
-        return _other_place(group, extra[1])
+        return _move_options_last(argv)
+    if extra := re.search(_EXTRA_ARGUMENT, message):
+        return _relocate_argument(group, extra[1])
     return []
 
 
-def suggest_run(words: Sequence[str]) -> str:
+def suggest_run(argv: Sequence[str]) -> str:
     """Return the ``run`` that was meant by ``submit PROGRAM``, or by ``run NAME=VALUE PROGRAM``; empty if none.
 
     Args:
         words: everything that was typed after ``raftctl``.
     """
-    before, (name, *rest) = _split_options(words, root.get_root())
+    global_args, (name, *rest) = _split_options(argv, root.get_root())
     command = root.get_root().get_command(None, "submit" if name == "submit" else "run")
     if name == "submit":
         rest = insert_separator(rest, list_options(command))
@@ -94,15 +94,16 @@ def suggest_run(words: Sequence[str]) -> str:
     if name == "submit":
         kind, _, *arguments = program  # the second word is --
         program = arguments if kind == "shell" else [kind, *arguments]
-        own = [word for word in options if word not in ("--wait", "--follow")]
-        if own == options:  # like this `submit`, `run -d` does not wait
+        run_options = [arg for arg in options if arg not in ("--wait", "--follow")]
+        if run_options == options:  # like this `submit`, `run -d` does not wait
             # But a user who types only `submit echo hello` wants to see the output.
-            modes = [["-d"]] if own or kind == "shell" or looks_unsplit(kind) else [[], ["-d"]]
-        options = own
+            modes = [["-d"]] if run_options or kind == "shell" or looks_unsplit(kind) else [[], ["-d"]]
+        options = run_options
     while program and is_assignment(program[0]):
         options += ["--env", program.pop(0)]
     lines = (
-        format_command([*before, "run", *mode, *options, *(guess_argv(program) or program)]) for mode in modes
+        format_command([*global_args, "run", *mode, *options, *(guess_argv(program) or program)])
+        for mode in modes
     )
     return next(filter(None, lines), "") if program else ""
 
@@ -117,16 +118,16 @@ def list_options(command: Any) -> dict[str, bool]:
     }
 
 
-def _split_options(words: Sequence[str], command: Any) -> tuple[list[str], list[str]]:
+def _split_options(argv: Sequence[str], command: Any) -> tuple[list[str], list[str]]:
     """Return the options of `command` at the beginning of these words, and the other words."""
     takes_value = list_options(command)
-    at = 0
-    while at < len(words) and words[at].startswith("-"):
-        at += 2 if takes_value.get(words[at]) else 1
-    return [word for word in words[:at] if word != "--"], list(words[at:])
+    index = 0
+    while index < len(argv) and argv[index].startswith("-"):
+        index += 2 if takes_value.get(argv[index]) else 1
+    return [arg for arg in argv[:index] if arg != "--"], list(argv[index:])
 
 
-def insert_separator(words: Sequence[str], options: Mapping[str, bool]) -> list[str]:
+def insert_separator(argv: Sequence[str], options: Mapping[str, bool]) -> list[str]:
     """Put ``--`` between KIND and its arguments. Then unknown options are passed to the task as arguments.
 
     Args:
@@ -134,89 +135,95 @@ def insert_separator(words: Sequence[str], options: Mapping[str, bool]) -> list[
         options: the options of submit, and whether each takes a value. They are moved to the front.
 
     Returns:
-        The corrected words; `words` unchanged if an unknown option stands before KIND.
+        The corrected words; `argv` unchanged if an unknown option stands before KIND.
     """
-    own: list[str] = []
+    submit_options: list[str] = []
     rest: list[str] = []
-    left = iter(words)
-    for word in left:
-        if word == "--":
-            rest += left
-        elif word.partition("=")[0] in options:
-            own.append(word)
-            if options[word.partition("=")[0]] and "=" not in word:
-                own += itertools.islice(left, 1)
-        elif not word.startswith("--") and word[:2] in options:  # for example -ojson
-            own.append(word)
+    remaining = iter(argv)
+    for arg in remaining:
+        if arg == "--":
+            rest += remaining
+        elif arg.partition("=")[0] in options:
+            submit_options.append(arg)
+            if options[arg.partition("=")[0]] and "=" not in arg:
+                submit_options += itertools.islice(remaining, 1)
+        elif not arg.startswith("--") and arg[:2] in options:  # for example -ojson
+            submit_options.append(arg)
         else:
-            rest.append(word)
+            rest.append(arg)
     if not rest or rest[0].startswith("-"):
-        return list(words)
-    return [*own, rest[0], "--", *rest[1:]]
+        return list(argv)
+    return [*submit_options, rest[0], "--", *rest[1:]]
 
 
-def _after(words: Sequence[str], word: str) -> list[str]:
-    """Return the words after the first occurrence of `word`."""
-    return list(words[words.index(word) + 1 :]) if word in words else []
+def _args_after(argv: Sequence[str], arg: str) -> list[str]:
+    """Return the words after the first occurrence of `arg`."""
+    return list(argv[argv.index(arg) + 1 :]) if arg in argv else []
 
 
-def _of_group(group: str, typed: str, rest: list[str]) -> list[list[str]]:
-    """Return the command lines that may have been meant, if a group has no command with the name `typed`."""
-    names = _commands_of(group)
-    meant = [name for name in names if typed in (name, *_SYNONYMS.get(name, ()))]
-    if not meant and group == "job" and typed in _commands_of("task"):
-        return [["task", typed, *rest]]  # commands for tasks also accept jobs: `raftctl task retry j1`
-    return [[group, name, *rest] for name in meant or _mistyped(typed, names)]
+def _correct_subcommand(group: str, unknown: str, rest: list[str]) -> list[list[str]]:
+    """Return the command lines that may have been meant, if a group has no command with the name `unknown`."""
+    names = _list_subcommands(group)
+    matches = [name for name in names if unknown in (name, *_SYNONYMS.get(name, ()))]
+    if not matches and group == "job" and unknown in _list_subcommands("task"):
+        return [["task", unknown, *rest]]  # commands for tasks also accept jobs: `raftctl task retry j1`
+    return [[group, name, *rest] for name in matches or _correct_typo(unknown, names)]
 
 
-def _of_root(typed: str, rest: list[str]) -> list[list[str]]:
-    """Return the command lines that may have been meant, if ``raftctl`` has no command with the name `typed`."""
-    if (noun := typed.removesuffix("s")) in RESOURCES:  # nodes
-        return [[noun, "list", *rest]]
+def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
+    """Return the command lines that may have been meant, if ``raftctl`` has no command with the name `unknown`."""
+    if (resource := unknown.removesuffix("s")) in RESOURCES:  # nodes
+        return [[resource, "list", *rest]]
     if (
         rest
-        and (noun := rest[0].removesuffix("s")) in RESOURCES
-        and (meant := _of_group(noun, typed, rest[1:]))
+        and (resource := rest[0].removesuffix("s")) in RESOURCES
+        and (matches := _correct_subcommand(resource, unknown, rest[1:]))
     ):
-        return meant  # describe node n1
-    if rest and (noun := _noun_of(rest[0])) and (meant := _of_group(noun, typed, rest)):
-        return meant  # stop t3
+        return matches  # describe node n1
+    if (
+        rest
+        and (resource := _classify_id(rest[0]))
+        and (matches := _correct_subcommand(resource, unknown, rest))
+    ):
+        return matches  # stop t3
     if groups := [
-        name for name in root.COMMANDS if typed in _commands_of(name) and not root.COMMANDS[name].command
+        name
+        for name in root.COMMANDS
+        if unknown in _list_subcommands(name) and not root.COMMANDS[name].command
     ]:
-        return [[name, typed, *rest] for name in groups]
-    if close := _mistyped(typed, root.COMMANDS):
-        return [[*close, *rest]]
-    return [["run", *program]] if (program := guess_argv([typed, *rest])) else []
+        return [[name, unknown, *rest] for name in groups]
+    if similar := _correct_typo(unknown, root.COMMANDS):
+        return [[*similar, *rest]]
+    return [["run", *program]] if (program := guess_argv([unknown, *rest])) else []
 
 
-def _commands_of(group: str) -> list[str]:
+def _list_subcommands(group: str) -> list[str]:
     return list(getattr(root.load_command(group), "commands", ()))
 
 
-def _mistyped(typed: str, names: Collection[str]) -> list[str]:
+def _correct_typo(unknown: str, names: Collection[str]) -> list[str]:
     """Return the name that has the same letters, or else one that is very similar, if there is one."""
-    swapped = [name for name in names if sorted(name) == sorted(typed)]
-    return swapped[:1] or get_close_matches(typed, names, n=1, cutoff=_CLOSE)
+    anagrams = [name for name in names if sorted(name) == sorted(unknown)]
+    return anagrams[:1] or get_close_matches(unknown, names, n=1, cutoff=_SIMILARITY_CUTOFF)
 
 
-def _noun_of(word: str) -> str:
+def _classify_id(arg: str) -> str:
     """Return what an id names: ``task`` for t17. Empty for other words."""
-    return next((noun for noun, pattern in _IDS.items() if re.fullmatch(pattern, word)), "")
+    return next((resource for resource, pattern in _ID_PATTERNS.items() if re.fullmatch(pattern, arg)), "")
 
 
-def _options_last(words: Sequence[str]) -> list[list[str]]:
+def _move_options_last(argv: Sequence[str]) -> list[list[str]]:
     """Return the command line with the options after the command: ``-n 5 cluster up`` becomes ``cluster up -n 5``."""
-    start = next((at for at, word in enumerate(words) if word in root.COMMANDS), 0)
-    return [[*words[start:], *words[:start]]] if start else []
+    start = next((index for index, arg in enumerate(argv) if arg in root.COMMANDS), 0)
+    return [[*argv[start:], *argv[:start]]] if start else []
 
 
-def _other_place(command: str, extra: str) -> list[list[str]]:
+def _relocate_argument(command: str, extra: str) -> list[list[str]]:
     """Return a command line that accepts an argument which ``command`` refuses, if there is one.
 
     If B is a cluster, ``status B`` becomes ``-c B status``. ``status t3`` becomes ``task info t3``.
     """
     if extra in cluster_names():
         return [["-c", extra, *command.split()]]
-    noun = _noun_of(extra)
-    return [[noun, "info", extra]] if noun else []
+    resource = _classify_id(extra)
+    return [[resource, "info", extra]] if resource else []

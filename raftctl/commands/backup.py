@@ -62,42 +62,42 @@ async def backup(
         from raftd.backup.restore import check_restorable  # slow to import
 
         with interrupts.interruptible():
-            found = check_restorable(file)
+            report = check_restorable(file)
     else:
-        found = await client.admin.backup(
+        report = await client.admin.backup(
             file,
             allow_missing=allow_missing,
             without_results=without_results,
             force=force,
             timeout_s=options.timeout_s(IDLE_TIMEOUT_S),
         )
-    value = {
+    payload = {
         "file": str(file),
         **dump_fields(
-            found,
+            report,
             about="",
             one_machine="",
             lost_task_count="",
             blob_count="blobs",
             missing_count="missing_blobs",
         ),
-        **dump_fields(found.about, epoch=""),
+        **dump_fields(report.about, epoch=""),
     }
-    output.emit(options, value, [str(file)], lambda: _text(file, found))
+    output.emit(options, payload, [str(file)], lambda: _format_report(file, report))
 
 
-def _text(file: Path, found: Checked) -> str:
-    about = found.about
-    made_at = datetime.fromtimestamp(about.made_at_ms / 1000, UTC).astimezone()
-    ended = about.succeeded + about.failed + about.cancelled
+def _format_report(file: Path, report: Checked) -> str:
+    header = report.about
+    created_at = datetime.fromtimestamp(header.made_at_ms / 1000, UTC).astimezone()
+    finished = header.succeeded + header.failed + header.cancelled
     text = (
-        f"{sanitize(str(file))} is complete: {found.size_bytes} bytes, made on {made_at:%Y-%m-%d at %H:%M:%S}\n"
-        f"{about.pending} pending, {about.running} running and {ended} ended tasks; "
-        f"{pluralize(found.blob_count, 'blob')}"
+        f"{sanitize(str(file))} is complete: {report.size_bytes} bytes, made on {created_at:%Y-%m-%d at %H:%M:%S}\n"
+        f"{header.pending} pending, {header.running} running and {finished} ended tasks; "
+        f"{pluralize(report.blob_count, 'blob')}"
     )
-    if about.without_results:
+    if header.without_results:
         text += ", without the results of ended tasks"
-    if found.missing_count:
-        missing = pluralize(found.missing_count, "blob")
+    if report.missing_count:
+        missing = pluralize(report.missing_count, "blob")
         text += f"\nwarning: {missing} missing: deleted during the backup, or no node could send them"
     return text

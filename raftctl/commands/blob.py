@@ -51,10 +51,10 @@ async def put(
     """
     if file == Path("-"):
         # Copy all of the input to a file first: the digest must be sent before the first byte.
-        with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as kept:
-            kept.writelines(iter_chunks(sys.stdin.buffer))
-            kept.flush()
-            ref = await client.blob_put_file(kept.name, name=name)
+        with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as spool:
+            spool.writelines(iter_chunks(sys.stdin.buffer))
+            spool.flush()
+            ref = await client.blob_put_file(spool.name, name=name)
     else:
         ref = await client.blob_put_file(file, name=name)
     _print_ref(options, ref)
@@ -79,9 +79,9 @@ async def get(
       raftctl blob get data --to -
     """
     if to == Path("-"):
-        with NamedTemporaryFile(prefix="raftctl-") as kept:
-            await client.blob_get_file(blob, kept.name)
-            _print_file(Path(kept.name))
+        with NamedTemporaryFile(prefix="raftctl-") as spool:
+            await client.blob_get_file(blob, spool.name)
+            _print_file(Path(spool.name))
         return
     target = to or Path(blob.rpartition("/")[2])
     if target.is_dir():
@@ -100,8 +100,8 @@ async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> Non
       raftctl blob stat data
       raftctl blob stat data -o json
     """
-    found = await client.blob_stat(blob)
-    _print_stats(options, [found], one=True)
+    info = await client.blob_stat(blob)
+    _print_stats(options, [info], single=True)
 
 
 @app.command("list")
@@ -124,8 +124,8 @@ async def list_(
       raftctl blob list
       raftctl blob list data
     """
-    found = await client.blobs(unused=unused, name_prefix=prefix, lacking=lacking)
-    _print_stats(options, sorted(found, key=lambda one: (not one.names, one.names, one.blob.digest)))
+    stats = await client.blobs(unused=unused, name_prefix=prefix, lacking=lacking)
+    _print_stats(options, sorted(stats, key=lambda info: (not info.names, info.names, info.blob.digest)))
 
 
 @app.command()
@@ -180,39 +180,41 @@ async def verify(
     """
     if bool(blobs) == every:
         raise UsageError("give either the names or digests of blobs, or --all", "raftctl blob verify --all")
-    wanted = blobs or [one.blob.digest for one in await client.blobs()]
+    targets = blobs or [info.blob.digest for info in await client.blobs()]
     if not every:
-        for blob in wanted:
+        for blob in targets:
             await client.blob_stat(blob)  # an unknown name is the user's mistake, and not damage
-    found: dict[str, dict[str, bool]] = {}
+    results: dict[str, dict[str, bool]] = {}
     failed: list[str] = []
-    for blob in wanted:
+    for blob in targets:
         try:
-            found[blob] = await client.blob_verify(blob)
+            results[blob] = await client.blob_verify(blob)
         except (errors.BlobNotFound, errors.Unavailable) as error:
             with suppress(errors.BlobNotFound):  # it was deleted in the meantime
                 await client.blob_stat(blob)  # without a leader, this ends the command
                 output.notify(options, f"{sanitize(blob)}: {error.message}")
                 failed.append(blob)
-    damaged = {blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in found.items()}
+    corrupt = {
+        blob: [node for node, intact in nodes.items() if not intact] for blob, nodes in results.items()
+    }
     lines = [
         f"{sanitize(blob)}: damaged copy replaced on {', '.join(nodes)}"
-        for blob, nodes in damaged.items()
+        for blob, nodes in corrupt.items()
         if nodes
     ]
-    summary = f"{pluralize(len(found), 'blob')} verified, {len(lines)} with damaged copies"
+    summary = f"{pluralize(len(results), 'blob')} verified, {len(lines)} with damaged copies"
     summary += f"; {len(failed)} lost or not verified" * bool(failed)
-    names = [blob for blob in found if damaged[blob]] + failed
-    output.emit(options, {**found, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
+    names = [blob for blob in results if corrupt[blob]] + failed
+    output.emit(options, {**results, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
     if names:
         raise typer.Exit(ExitCode.DEGRADED)
 
 
 def _print_file(path: Path) -> None:
     with path.open("rb") as file:
-        for piece in iter_chunks(file):
+        for chunk in iter_chunks(file):
             with interrupts.interruptible():  # the reader of stdout may be slow
-                output.write_output(piece)
+                output.write_output(chunk)
 
 
 def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
@@ -222,12 +224,12 @@ def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
     )
 
 
-def _print_stats(options: GlobalOptions, found: list[BlobStat], *, one: bool = False) -> None:
+def _print_stats(options: GlobalOptions, stats: list[BlobStat], *, single: bool = False) -> None:
 
-    rows = [views.data.dump_blob(blob) for blob in found]
+    rows = [views.data.dump_blob(blob) for blob in stats]
     output.emit(
         options,
-        rows[0] if one else rows,
-        [blob.blob.digest for blob in found],
-        lambda: views.tasks.render_blobs(found),
+        rows[0] if single else rows,
+        [blob.blob.digest for blob in stats],
+        lambda: views.tasks.render_blobs(stats),
     )

@@ -73,63 +73,67 @@ async def doctor(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl doctor
       raftctl doctor -c test
     """
-    with output.progress(options) as say_progress:
-        say_progress("checking")
-        found = await _findings(options, client)
-    findings = [replace(one, try_=qualify(one.try_)) for one in found]
+    with output.progress(options) as show_progress:
+        show_progress("checking")
+        results = await _run_checks(options, client)
+    findings = [replace(item, try_=qualify(item.try_)) for item in results]
     output.emit(
         options,
         [
-            {"level": one.level, "message": one.message, "try": one.try_ or None, "see": one.see or None}
-            for one in findings
+            {"level": item.level, "message": item.message, "try": item.try_ or None, "see": item.see or None}
+            for item in findings
         ],
-        [one.message for one in findings if one.level != "ok"],
-        lambda: _lines(findings),
+        [item.message for item in findings if item.level != "ok"],
+        lambda: _render_findings(findings),
     )
-    if any(one.level == "error" for one in findings):
+    if any(item.level == "error" for item in findings):
         raise typer.Exit(ExitCode.ERROR)
 
 
-async def _findings(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
-    found: list[Finding] = []
+async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Finding]:
+    findings: list[Finding] = []
     if options.target.is_local:
         with interrupts.interruptible():
-            found += [*check_machine(), *check_orphans()]
+            findings += [*check_machine(), *check_orphans()]
         directory = ClusterDirectory(options.cluster_name())
         try:
-            found += check_files(directory, directory.require())
+            findings += check_files(directory, directory.require())
         except LegacyCluster as error:
-            return [*found, Finding(ERROR, error.message, error.try_)]
+            return [*findings, Finding(ERROR, error.message, error.try_)]
         except RaftdError as error:
             if options.target.cluster is None:
-                return [*found, Finding(OK, error.message, error.try_)]
-            return [*found, Finding(ERROR, error.message, error.try_, Runbook.RESTORE)]
+                return [*findings, Finding(OK, error.message, error.try_)]
+            return [*findings, Finding(ERROR, error.message, error.try_, Runbook.RESTORE)]
     try:
         view = await wait_for_repairs(lambda: client.cluster_view(recent_count=0))
         if view.stale:
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
-            unfinished = "the old signing key is still accepted, because its renewal has not ended"
-            found.append(Finding(WARNING, unfinished, "raftctl cluster renew-key"))
+            message = "the old signing key is still accepted, because its renewal has not ended"
+            findings.append(Finding(WARNING, message, "raftctl cluster renew-key"))
     except RaftdError as error:
-        return [*found, _finding_of(error)]
+        return [*findings, _diagnose_error(error)]
     return [
-        *found,
+        *findings,
         *check_nodes(view, locate(options.target)),
         *await _check_blobs(client, view),
     ]
 
 
-def _lines(findings: list[Finding]) -> Any:
+def _render_findings(findings: list[Finding]) -> Any:
     """Return a line for each finding, and below it what to do and where to read more."""
     colours = {"ok": "green", "warning": "yellow", "error": "bold red"}
     lines = []
-    for one in findings:
-        lines.append(Text(f"{one.level:<8} ", style=colours[one.level]).append(one.message, style="default"))
-        if one.try_:
-            lines.append(Text(f"         try: {one.try_}", style="dim"))
-        if one.see:
-            lines.append(Text(f"         see: {one.see}", style="dim"))
+    for finding in findings:
+        lines.append(
+            Text(f"{finding.level:<8} ", style=colours[finding.level]).append(
+                finding.message, style="default"
+            )
+        )
+        if finding.try_:
+            lines.append(Text(f"         try: {finding.try_}", style="dim"))
+        if finding.see:
+            lines.append(Text(f"         see: {finding.see}", style="dim"))
     return Group(*lines)
 
 
@@ -175,12 +179,12 @@ class Finding:
     level: str
     message: str
     try_: str = ""
-    situation: Runbook | None = None
+    runbook: Runbook | None = None
 
     @property
     def see(self) -> str:
         """The row of the operator's page; empty if there is none."""
-        return f"docs/operations.md#{self.situation}" if self.situation else ""
+        return f"docs/operations.md#{self.runbook}" if self.runbook else ""
 
 
 # --- this machine -----------------------------------------------------------------------------------------------------
@@ -191,12 +195,12 @@ def check_machine() -> Iterator[Finding]:
     yield Finding(
         OK, f"raftctl {raftctl.__version__}, Python {platform.python_version()}, {platform.system()}"
     )
-    yield _renderer()
+    yield _check_renderer()
     directory = state_home()
     while not directory.exists():
         directory = directory.parent
-    yield _disk_space(directory)
-    yield _disk_speed(directory)
+    yield _check_disk_space(directory)
+    yield _check_fsync_latency(directory)
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit != resource.RLIM_INFINITY and limit < MIN_OPEN_FILES:
         yield Finding(WARNING, f"a process may open only {limit} files", f"ulimit -Hn {MIN_OPEN_FILES}")
@@ -204,7 +208,7 @@ def check_machine() -> Iterator[Finding]:
         yield Finding(OK, f"a process may open {'any number of' if limit < 0 else limit} files")
 
 
-def _renderer() -> Finding:
+def _check_renderer() -> Finding:
     if find_spec(PACKAGE) is None:
         return Finding(
             OK, "the renderer is not installed, so nodes on this machine do not render", RENDERER_HINT
@@ -219,7 +223,7 @@ def _renderer() -> Finding:
                 "apt-get install libatomic1, or the same package of your system",
             )
     try:
-        ran = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", f"import {PACKAGE}"],
             capture_output=True,
             text=True,
@@ -228,40 +232,40 @@ def _renderer() -> Finding:
         )
     except subprocess.TimeoutExpired:
         return Finding(WARNING, f"loading the renderer takes more than {IMPORT_TIMEOUT_S:g} s")
-    if ran.returncode == 0:
+    if result.returncode == 0:
         return Finding(OK, "the renderer (Mitsuba) can be loaded")
-    why = (ran.stderr.strip().splitlines() or [f"exit code {ran.returncode}"])[-1]
-    return Finding(WARNING, f"the renderer cannot be loaded: {why}", RENDERER_HINT)
+    reason = (result.stderr.strip().splitlines() or [f"exit code {result.returncode}"])[-1]
+    return Finding(WARNING, f"the renderer cannot be loaded: {reason}", RENDERER_HINT)
 
 
-def _disk_space(directory: Path) -> Finding:
-    free = shutil.disk_usage(directory).free
-    message = f"{format_size(free)} free for clusters in {directory}"
-    if free < MIN_FREE_BYTES:
-        try_ = "free some disk space, or set XDG_STATE_HOME to another disk"
-        return Finding(ERROR, message, try_, Runbook.DISK_FULL)
-    if free < LOW_FREE_BYTES:
+def _check_disk_space(directory: Path) -> Finding:
+    free_bytes = shutil.disk_usage(directory).free
+    message = f"{format_size(free_bytes)} free for clusters in {directory}"
+    if free_bytes < MIN_FREE_BYTES:
+        hint = "free some disk space, or set XDG_STATE_HOME to another disk"
+        return Finding(ERROR, message, hint, Runbook.DISK_FULL)
+    if free_bytes < LOW_FREE_BYTES:
         return Finding(WARNING, message, "free some disk space", Runbook.DISK_FULL)
     return Finding(OK, message)
 
 
-def _disk_speed(directory: Path) -> Finding:
+def _check_fsync_latency(directory: Path) -> Finding:
     """Measure what every submission waits for: a small write and its fsync."""
-    took_ms = []
+    samples_ms = []
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             for _ in range(FSYNC_SAMPLES):
-                began_s = time.perf_counter()
+                started_s = time.perf_counter()
                 file.write(bytes(4096))
                 file.flush()
                 os.fsync(file.fileno())
-                took_ms.append((time.perf_counter() - began_s) * 1000)
+                samples_ms.append((time.perf_counter() - started_s) * 1000)
     except OSError as error:
         return Finding(
             ERROR, f"{directory}: {error.strerror}", "set XDG_STATE_HOME to a directory that you can write to"
         )
-    message = f"a small write to the disk takes {median(took_ms):.1f} ms"
-    if median(took_ms) > SLOW_FSYNC_MS:
+    message = f"a small write to the disk takes {median(samples_ms):.1f} ms"
+    if median(samples_ms) > SLOW_FSYNC_MS:
         return Finding(WARNING, message, "set XDG_STATE_HOME to a directory on a faster disk")
     return Finding(OK, message)
 
@@ -271,7 +275,7 @@ def _disk_speed(directory: Path) -> Finding:
 
 def check_orphans() -> Iterator[Finding]:
     """Check for processes that a node has started and that still run, although the node has ended."""
-    known = set()
+    live_markers = set()
     for name in cluster_names():
         directory = ClusterDirectory(name)
         try:
@@ -281,22 +285,22 @@ def check_orphans() -> Iterator[Finding]:
             return  # without the record, it is not known which processes belong to running nodes
         if record is not None:
             alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
-            known |= {directory.marker(record, node) for node in alive}
-    left = [
+            live_markers |= {directory.marker(record, node) for node in alive}
+    orphans = [
         str(identity.pid)
         for identity, environment in find_by_variable(MARKER_VARIABLE)
-        if environment[MARKER_VARIABLE] not in known and _state_home_of(environment) == state_home()
+        if environment[MARKER_VARIABLE] not in live_markers and _get_state_home(environment) == state_home()
     ]
-    if left:
-        words = "1 process is still running, although its node has ended"
-        if len(left) > 1:
-            words = f"{len(left)} processes are still running, although their nodes have ended"
-        yield Finding(WARNING, words, f"kill {' '.join(left)}")
+    if orphans:
+        message = "1 process is still running, although its node has ended"
+        if len(orphans) > 1:
+            message = f"{len(orphans)} processes are still running, although their nodes have ended"
+        yield Finding(WARNING, message, f"kill {' '.join(orphans)}")
     else:
         yield Finding(OK, "no processes are left from nodes that have ended")
 
 
-def _state_home_of(environment: Mapping[str, str]) -> Path:
+def _get_state_home(environment: Mapping[str, str]) -> Path:
     """Return the directory in which a process with this environment stores its clusters."""
     home = environment.get("XDG_STATE_HOME") or os.path.join(environment.get("HOME", ""), ".local", "state")
     return Path(home) / "raftctl"
@@ -304,10 +308,10 @@ def _state_home_of(environment: Mapping[str, str]) -> Path:
 
 def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[Finding]:
     """Check who can read the token of a local cluster, and whether other programs use ports of its stopped nodes."""
-    secret = (directory.path, *sorted(directory.path.glob("*.join")))
-    wrong = [path for path in secret if path.stat().st_mode & 0o077]
-    if wrong:
-        paths = " ".join(map(str, wrong))
+    secret_paths = (directory.path, *sorted(directory.path.glob("*.join")))
+    exposed = [path for path in secret_paths if path.stat().st_mode & 0o077]
+    if exposed:
+        paths = " ".join(map(str, exposed))
         yield Finding(
             ERROR,
             f"other users can read {paths}; with the cluster's token, they can run any program as you",
@@ -315,16 +319,16 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
         )
     else:
         yield Finding(OK, "only you can read the token of the cluster")
-    absent = directory.unavailable_nodes()
+    unavailable = directory.unavailable_nodes()
     for node in record.nodes:
         if (
-            absent.get(node.name) == "down"
+            unavailable.get(node.name) == "down"
             and not node.ssh
-            and (taken := ports.find_port_conflict(node.port))
+            and (port := ports.find_port_conflict(node.port))
         ):
             yield Finding(
                 WARNING,
-                f"another program uses port {taken} of {node.name}",
+                f"another program uses port {port} of {node.name}",
                 f"raftctl node start {node.name}, which chooses another port",
             )
 
@@ -335,11 +339,11 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
 def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     """Check a running cluster: its leader, nodes that do not work, versions, disks and clocks."""
     yield _check_leader(view)
-    different = view.different_states
-    for one in different.values():
-        yield Finding(ERROR, one.message, one.try_, Runbook.DISK_LOST)
-    held = all_cordoned(view.status.nodes)
-    if held:
+    diverged = view.different_states
+    for error in diverged.values():
+        yield Finding(ERROR, error.message, error.try_, Runbook.DISK_LOST)
+    is_all_cordoned = all_cordoned(view.status.nodes)
+    if is_all_cordoned:
         yield Finding(
             WARNING,
             "all nodes are cordoned, so no task starts",
@@ -348,11 +352,11 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         )
     for node in view.status.nodes:
         name = node.name
-        if node.is_removed or ((name in different or node.is_in_pool) and name not in view.infos):
+        if node.is_removed or ((name in diverged or node.is_in_pool) and name not in view.infos):
             continue
         if name not in view.infos:
-            yield _check_silent(view, node, endpoints)
-        elif node.eligibility not in ("ready", "") and not held:
+            yield _diagnose_unreachable(view, node, endpoints)
+        elif node.eligibility not in ("ready", "") and not is_all_cordoned:
             yield Finding(
                 WARNING, f"{name} is {node.eligibility}: no new tasks", f"raftctl node uncordon {name}"
             )
@@ -367,41 +371,41 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         yield Finding(WARNING, "nodes are cut off from each other by fault injection", "raftctl heal")
     yield from _check_versions(view, endpoints)
     for info in sorted(view.infos.values(), key=lambda info: info.name):
-        yield from _check_info(info)
+        yield from _check_node_health(info)
     yield from _check_clocks(view)
 
 
 def _check_leader(view: ClusterView) -> Finding:
     quorum, problem = view.status.quorum, view.problem
-    up = f"{quorum.up} of {quorum.voters} voters are up"
+    summary = f"{quorum.up} of {quorum.voters} voters are up"
     if view.stale or view.status.leader is None:
-        return _finding_of(problem) if problem else Finding(ERROR, f"no leader: {up}")
-    return Finding(OK if quorum.up == quorum.voters else WARNING, f"{view.status.leader} leads, {up}")
+        return _diagnose_error(problem) if problem else Finding(ERROR, f"no leader: {summary}")
+    return Finding(OK if quorum.up == quorum.voters else WARNING, f"{view.status.leader} leads, {summary}")
 
 
-def _finding_of(error: RaftdError) -> Finding:
+def _diagnose_error(error: RaftdError) -> Finding:
     """Return the finding for the error that a request to the cluster would get."""
-    situations: dict[type[RaftdError], Runbook] = {
+    runbooks: dict[type[RaftdError], Runbook] = {
         errors.MajorityLost: Runbook.MAJORITY_LOST,
         errors.DiskFull: Runbook.DISK_FULL,
         errors.NoQuorum: Runbook.NODE_DOWN,
         errors.NodeUnreachable: Runbook.NODE_DOWN,
     }
-    situation = Runbook.FAILED_ENTRY if error.remedy is Remedy.RECOVER else situations.get(type(error))
-    return Finding(ERROR, error.message, error.try_, situation)
+    runbook = Runbook.FAILED_ENTRY if error.remedy is Remedy.RECOVER else runbooks.get(type(error))
+    return Finding(ERROR, error.message, error.try_, runbook)
 
 
-def _check_silent(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
+def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
     """Return the finding for a node that does not answer."""
-    name, why = node.name, view.absent.get(node.name, "")
-    if why == NO_FILES or name in endpoints.failed_entries():
+    name, reason = node.name, view.absent.get(node.name, "")
+    if reason == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
-            return Finding(ERROR, f"{name} is {why}", f"raftctl node replace {name}", Runbook.DISK_LOST)
+            return Finding(ERROR, f"{name} is {reason}", f"raftctl node replace {name}", Runbook.DISK_LOST)
         # Without a quorum, no node can be replaced. The finding about the leader says what to do first.
-        return Finding(ERROR, f"{name} is {why}")
-    if why:
-        repair = f"raftctl node {'resume' if why == 'paused' else 'start'} {name}"
-        return Finding(ERROR, f"{name} is {why}", repair, Runbook.NODE_DOWN)
+        return Finding(ERROR, f"{name} is {reason}")
+    if reason:
+        hint = f"raftctl node {'resume' if reason == 'paused' else 'start'} {name}"
+        return Finding(ERROR, f"{name} is {reason}", hint, Runbook.NODE_DOWN)
     restart = f"raftctl node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(
         ERROR,
@@ -413,12 +417,12 @@ def _check_silent(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Fin
 
 def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     infos = sorted(view.infos.values(), key=lambda info: info.name)
-    other = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
-    if other:
+    mismatches = [f"{info.name} has {info.version}" for info in infos if info.version != raftctl.__version__]
+    if mismatches:
         restart = "raftctl cluster restart --rolling" if endpoints.cluster else "start the nodes again"
         yield Finding(
             WARNING,
-            f"raftctl has version {raftctl.__version__}, but {', '.join(other)}",
+            f"raftctl has version {raftctl.__version__}, but {', '.join(mismatches)}",
             f"install the newest version everywhere, then {restart}",
             Runbook.UPGRADE,
         )
@@ -426,7 +430,7 @@ def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding
         yield Finding(OK, f"all nodes have version {raftctl.__version__}")
 
 
-def _check_info(info: NodeInfo) -> Iterator[Finding]:
+def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
     """Check what a node says about its disk, its certificate and its machine."""
     name = info.name
     if info.disk_full:
@@ -444,10 +448,10 @@ def _check_info(info: NodeInfo) -> Iterator[Finding]:
             Runbook.SLOW_NODE,
         )
     if info.old_certificate_ends_ms is not None:
-        end = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
+        expires_at = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
         yield Finding(
             WARNING,
-            f"the certificate of {name} ends at {end:%Y-%m-%d %H:%M}, and was not renewed for a long time",
+            f"the certificate of {name} ends at {expires_at:%Y-%m-%d %H:%M}, and was not renewed for a long time",
             f"read the log of {name}, and start it again with its join file",
             Runbook.CERTIFICATE,
         )
@@ -461,43 +465,45 @@ def _check_info(info: NodeInfo) -> Iterator[Finding]:
 
 
 def _check_clocks(view: ClusterView) -> Iterator[Finding]:
-    wrong = {name: ms for name, ms in sorted(view.clocks_ahead_ms.items()) if abs(ms) > MAX_CLOCK_SKEW_MS}
-    for name, ahead_ms in wrong.items():
-        place = "ahead of" if ahead_ms > 0 else "behind"
+    skewed = {name: ms for name, ms in sorted(view.clocks_ahead_ms.items()) if abs(ms) > MAX_CLOCK_SKEW_MS}
+    for name, ahead_ms in skewed.items():
+        direction = "ahead of" if ahead_ms > 0 else "behind"
         yield Finding(
             WARNING,
-            f"the clock of {name} is {format_rough_duration(abs(ahead_ms) / 1000)} {place} this machine's",
+            f"the clock of {name} is {format_rough_duration(abs(ahead_ms) / 1000)} {direction} this machine's",
             "set the clocks of all machines with NTP",
             Runbook.WRONG_CLOCK,
         )
-    if not wrong:
+    if not skewed:
         yield Finding(OK, "the clocks agree")
 
 
 async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
     """Report blobs that lack copies. The cluster tells only operators which ones these are."""
-    found = []
+    findings = []
     if count := view.status.blobs_with_too_few_copies:
-        try_ = (
+        hint = (
             "start or replace members that are down, free full disks, and watch raftctl blob list --lacking"
         )
-        found.append(
-            Finding(ERROR, f"{pluralize(count, 'blob')} with too few copies", try_, Runbook.FEW_COPIES)
+        findings.append(
+            Finding(ERROR, f"{pluralize(count, 'blob')} with too few copies", hint, Runbook.FEW_COPIES)
         )
     if not (count := view.status.lost_blobs):
-        return found
-    try_ = "store the same file again with raftctl blob put FILE, or run the task that returned it again"
-    found.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", try_, Runbook.BLOB_LOST))
+        return findings
+    hint = "store the same file again with raftctl blob put FILE, or run the task that returned it again"
+    findings.append(Finding(ERROR, f"{pluralize(count, 'blob')} lost", hint, Runbook.BLOB_LOST))
     try:
-        lost = [] if view.stale else [one for one in await client.blobs(lacking=True) if not one.holders]
+        lost = [] if view.stale else [stat for stat in await client.blobs(lacking=True) if not stat.holders]
     except RaftdError as error:
-        return [*found, Finding(WARNING, f"the lost blobs cannot be listed: {error.message}", error.try_)]
-    for one in lost[:MAX_LISTED_BLOBS]:
-        users = sanitize(", ".join((*map(repr, one.names), *one.task_ids)))
-        purge = f"raftctl task purge {' '.join(one.task_ids)}, then " if one.task_ids else ""
-        remove = f"raftctl blob remove {sanitize(shlex.join(one.names)) or one.blob.digest}"
-        message = f"blob {one.blob.digest[:12]} ({format_size(one.blob.size_bytes)}) is lost"
-        found.append(
-            Finding(ERROR, message + (users and f"; used by {users}"), f"to give it up: {purge}{remove}")
+        return [*findings, Finding(WARNING, f"the lost blobs cannot be listed: {error.message}", error.try_)]
+    for stat in lost[:MAX_LISTED_BLOBS]:
+        references = sanitize(", ".join((*map(repr, stat.names), *stat.task_ids)))
+        purge = f"raftctl task purge {' '.join(stat.task_ids)}, then " if stat.task_ids else ""
+        remove = f"raftctl blob remove {sanitize(shlex.join(stat.names)) or stat.blob.digest}"
+        message = f"blob {stat.blob.digest[:12]} ({format_size(stat.blob.size_bytes)}) is lost"
+        findings.append(
+            Finding(
+                ERROR, message + (references and f"; used by {references}"), f"to give it up: {purge}{remove}"
+            )
         )
-    return found
+    return findings

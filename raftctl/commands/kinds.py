@@ -42,34 +42,34 @@ async def kinds(
       raftctl kinds
       raftctl kinds render-tile
     """
-    installed, offers = registry.load(), await _offers(options, client)
+    installed, offers = registry.load(), await _fetch_offers(options, client)
     names = sorted({*installed.kinds, *installed.broken, *(offers or {})})
-    values = {one: _data(installed, one, offers) for one in names}
+    rows = {kind: _dump_kind(installed, kind, offers) for kind in names}
     if name is None:
-        output.emit(options, list(values.values()), values, lambda: _table(values.values()))
+        output.emit(options, list(rows.values()), rows, lambda: _render_table(rows.values()))
         if not options.for_scripts:
             output.suggest(options, "\nfor the arguments of one: raftctl kinds NAME")
-    elif name in values:
-        where = "" if offers is None else f"\n\n{_where(installed, name, offers)}"
-        output.emit(options, values[name], [name], lambda: f"{name}: {values[name]['description']}{where}")
+    elif name in rows:
+        footer = "" if offers is None else f"\n\n{_describe_availability(installed, name, offers)}"
+        output.emit(options, rows[name], [name], lambda: f"{name}: {rows[name]['description']}{footer}")
     else:
-        raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(values)}", ExitCode.NOT_FOUND)
+        raise CliError(f"there is no kind {name!r}", f"one of: {', '.join(rows)}", ExitCode.NOT_FOUND)
 
 
-def _table(values: Iterable[dict[str, Any]]) -> Any:
+def _render_table(rows: Iterable[dict[str, Any]]) -> Any:
     table = views.style.make_table("Task kinds", "KIND", "NODES", "DESCRIPTION")
-    for value in values:
-        nodes = "?" if value["nodes"] is None else " ".join(value["nodes"]) or "none"
-        table.add_row(value["kind"], nodes, value["description"].partition("\n")[0])
+    for row in rows:
+        nodes = "?" if row["nodes"] is None else " ".join(row["nodes"]) or "none"
+        table.add_row(row["kind"], nodes, row["description"].partition("\n")[0])
     return table
 
 
-async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
+async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
     """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
 
     try:
-        limit_s = options.timeout_s(PROBE_TIMEOUT_S)
-        view = await client.cluster_view(timeout_s=limit_s, recent_count=0, leader_timeout_s=limit_s)
+        timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
+        view = await client.cluster_view(timeout_s=timeout_s, recent_count=0, leader_timeout_s=timeout_s)
     except RaftdError:
         if not options.target.is_default:
             raise  # the user has named this cluster, so it is an error that it does not answer
@@ -78,7 +78,7 @@ async def _offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list
     return {kind: [row.name for row in rows if kind in row.kinds] for row in rows for kind in row.kinds}
 
 
-def _data(installed: Registry, name: str, offers: dict[str, list[str]] | None) -> dict[str, Any]:
+def _dump_kind(installed: Registry, name: str, offers: dict[str, list[str]] | None) -> dict[str, Any]:
     kind = installed.kinds.get(name)
     if kind is not None:
         text = describe_kind(kind)
@@ -111,7 +111,7 @@ def describe_kind(kind: TaskKind) -> str:
     return text
 
 
-def _where(installed: Registry, name: str, offers: dict[str, list[str]]) -> str:
+def _describe_availability(installed: Registry, name: str, offers: dict[str, list[str]]) -> str:
     if nodes := offers.get(name):
         return f"Nodes that run it: {' '.join(nodes)}"
     kind = installed.kinds.get(name)

@@ -35,13 +35,18 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, silent = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
-    value, wide = views.data.dump_raft(infos, silent, client.cluster), options.format is OutputFormat.WIDE
+    infos, unreachable = await client.admin.ask_all_nodes(
+        timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    )
+    payload, wide = (
+        views.data.dump_raft(infos, unreachable, client.cluster),
+        options.format is OutputFormat.WIDE,
+    )
     output.emit(
         options,
-        value,
+        payload,
         sorted(infos),
-        lambda: views.raft.render_status(infos, silent, client.cluster, wide=wide),
+        lambda: views.raft.render_status(infos, unreachable, client.cluster, wide=wide),
     )
 
 
@@ -69,16 +74,19 @@ async def timeline(
         output.require_streamable(options)
     updates = client.admin.watch_raft(follow=follow, answer_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     async with aclosing(updates):
-        first = await anext(updates)
-        shown = first.events[-lines:]
-        warn_about_gaps(options, first, shown)
+        initial = await anext(updates)
+        events = initial.events[-lines:]
+        warn_about_gaps(options, initial, events)
         if not follow:
-            value = [views.data.dump_raft_event(event) for event in shown]
+            payload = [views.data.dump_raft_event(event) for event in events]
             output.emit(
-                options, value, [one.message for one in shown], lambda: views.raft_events.render_events(shown)
+                options,
+                payload,
+                [event.message for event in events],
+                lambda: views.raft_events.render_events(events),
             )
             return
-        print_events(options, shown)
+        print_events(options, events)
         async with stop_when_stdout_closes():
             async for update in updates:
                 warn_about_gaps(options, update, ())
@@ -108,15 +116,15 @@ async def log(
     """
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
-        infos, silent = await client.admin.ask_all_nodes(timeout_s=timeout_s)
+        infos, unreachable = await client.admin.ask_all_nodes(timeout_s=timeout_s)
         names = sorted(infos)
     else:
-        names, silent = [await _node_with_log(client, node)], ()
+        names, unreachable = [await _resolve_member(client, node)], ()
     logs = await asyncio.gather(
         *(client.admin.read_log(name, entry_count=lines, timeout_s=timeout_s) for name in names)
     )
-    value = {"logs": [views.data.dump(one) for one in logs], "silent": sorted(silent)}
-    output.emit(options, value, names, lambda: views.raft_log.render_logs(logs, silent, lines))
+    payload = {"logs": [views.data.dump(node_log) for node_log in logs], "silent": sorted(unreachable)}
+    output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
 
 
 @app.command()
@@ -129,12 +137,12 @@ async def members(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft members
       raftctl raft members -o json
     """
-    found = await client.admin.members()
-    value, names = (
-        views.data.dump_membership(found, client.cluster),
-        [member.name for member in found.members],
+    membership = await client.admin.members()
+    payload, names = (
+        views.data.dump_membership(membership, client.cluster),
+        [member.name for member in membership.members],
     )
-    output.emit(options, value, names, lambda: views.raft.render_members(found, client.cluster))
+    output.emit(options, payload, names, lambda: views.raft.render_members(membership, client.cluster))
 
 
 @app.command("transfer-leader")
@@ -152,19 +160,19 @@ async def transfer_leader(
       raftctl raft transfer-leader
       raftctl raft transfer-leader n2
     """
-    before = await client.admin.members()
-    previous = before.answered_by if before.leads else None
-    target = "" if node is None else await _node_with_log(client, node)
+    membership = await client.admin.members()
+    previous = membership.answered_by if membership.leads else None
+    target = "" if node is None else await _resolve_member(client, node)
     if target == previous:
         leader, term = target, (await client.admin.node_info(target)).term
     else:
         if target:
-            await _check_answers(options, client, target)
-        found = await client.admin.transfer_leadership(target)
-        leader, term = found.leader, found.term
-    value = {"cluster": client.cluster, "leader": leader, "term": term, "previous": previous}
+            await _require_reachable(options, client, target)
+        response = await client.admin.transfer_leadership(target)
+        leader, term = response.leader, response.term
+    payload = {"cluster": client.cluster, "leader": leader, "term": term, "previous": previous}
     state = "already the leader" if leader == previous else f"the leader in term {term}"
-    output.emit(options, value, [leader], lambda: f"{leader} is {state}")
+    output.emit(options, payload, [leader], lambda: f"{leader} is {state}")
 
 
 @app.command()
@@ -183,22 +191,22 @@ async def snapshot(
       raftctl raft snapshot
       raftctl raft snapshot n2
     """
-    name = await _node_with_log(client, LEADER if node is None else node)
-    taken = await client.admin.take_snapshot(name, timeout_s=options.timeout_s(SNAPSHOT_TIMEOUT_S))
-    value = views.data.dump_snapshot(taken, client.cluster)
-    output.emit(options, value, [taken.node], lambda: views.raft.format_snapshot(taken))
+    name = await _resolve_member(client, LEADER if node is None else node)
+    result = await client.admin.take_snapshot(name, timeout_s=options.timeout_s(SNAPSHOT_TIMEOUT_S))
+    payload = views.data.dump_snapshot(result, client.cluster)
+    output.emit(options, payload, [result.node], lambda: views.raft.format_snapshot(result))
 
 
-async def _node_with_log(client: AsyncClient, word: str) -> str:
+async def _resolve_member(client: AsyncClient, selector: str) -> str:
     """Return the name of the node that a word means. Raises CliError if it is a worker, or if there is no such node."""
-    name, found = await resolve_node(client, word), await client.admin.members()
+    name, membership = await resolve_node(client, selector), await client.admin.members()
     # A node that has not joined yet, or was removed, can still be asked about itself.
-    if found.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
-        await check_member(client, found, name)
+    if membership.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
+        await check_member(client, membership, name)
     return name
 
 
-async def _check_answers(options: GlobalOptions, client: AsyncClient, target: str) -> None:
+async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if the node does not answer.
 
     Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
@@ -207,5 +215,5 @@ async def _check_answers(options: GlobalOptions, client: AsyncClient, target: st
     if target not in infos:
         endpoints = locate(options.target)
         state = endpoints.absent().get(target)
-        problem = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
-        raise CliError(problem, endpoints.wake(target), ExitCode.UNAVAILABLE)
+        message = f"{target} {f'is {state}' if state else 'does not answer'} and cannot become the leader"
+        raise CliError(message, endpoints.wake(target), ExitCode.UNAVAILABLE)

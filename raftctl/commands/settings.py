@@ -35,27 +35,27 @@ async def settings(
       raftctl settings
       raftctl settings max_queue=10000 ageing_ms=5m
     """
-    wanted = dict(_change(text) for text in changes or ())
-    found = await client.admin.set_settings(wanted) if wanted else await client.admin.settings()
+    updates = dict(_parse_assignment(text) for text in changes or ())
+    current = await client.admin.set_settings(updates) if updates else await client.admin.settings()
     output.emit(
         options,
-        [views.data.dump_setting(one) for one in found],
-        [one.name for one in found],
-        lambda: _table(found),
+        [views.data.dump_setting(setting) for setting in current],
+        [setting.name for setting in current],
+        lambda: _render_table(current),
     )
 
 
-def _change(text: str) -> tuple[str, int]:
+def _parse_assignment(text: str) -> tuple[str, int]:
     name, equals, value = text.partition("=")
     if not equals:
         raise UsageError(f"{text!r} is not of the form NAME=VALUE", "raftctl settings max_queue=10000")
     if name == "placement":
-        words = {"spread": 1, "binpack": 2}
-        if value not in words:
+        policies = {"spread": 1, "binpack": 2}
+        if value not in policies:
             raise UsageError(
                 f"placement must be spread or binpack, not {value!r}", "raftctl settings placement=spread"
             )
-        return name, words[value]
+        return name, policies[value]
     if value.isdecimal():
         return name, int(value)
     if name.endswith("_ms"):
@@ -63,15 +63,18 @@ def _change(text: str) -> tuple[str, int]:
     raise UsageError(f"{name} must be a whole number, not {value!r}")
 
 
-def _table(found: Iterable[Setting]) -> Any:
+def _render_table(current: Iterable[Setting]) -> Any:
     table = views.style.make_table("Settings", "NAME", ">VALUE", ">DEFAULT", ">LEAST", ">MOST")
-    for one in found:
-        shown = [_words(one.name, value) for value in (one.value, one.default_value, one.least, one.most)]
-        table.add_row(one.name, *shown, style="bold" if one.value != one.default_value else "")
+    for setting in current:
+        cells = [
+            _format_value(setting.name, value)
+            for value in (setting.value, setting.default_value, setting.least, setting.most)
+        ]
+        table.add_row(setting.name, *cells, style="bold" if setting.value != setting.default_value else "")
     return table
 
 
-def _words(name: str, value: int) -> str:
+def _format_value(name: str, value: int) -> str:
     if name == "placement":
         return {1: "spread", 2: "binpack"}.get(value, str(value))
     return format_duration(value) if name.endswith("_ms") and value else str(value)

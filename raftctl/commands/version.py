@@ -25,9 +25,9 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl version
       raftctl version -o json
     """
-    infos = await _infos(options, client)
+    infos = await _fetch_node_infos(options, client)
     nodes = {name: info.version for name, info in infos.items()}
-    value: dict[str, Any] = {
+    payload: dict[str, Any] = {
         "raftctl": raftctl.__version__,
         "python": platform.python_version(),
         "nodes": nodes,
@@ -35,15 +35,15 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
     }
     lines = [f"raftctl {raftctl.__version__} (Python {platform.python_version()})"]
     by_version: dict[str, list[str]] = {}
-    for name, found in nodes.items():
-        by_version.setdefault(found, []).append(name)
-    lines += [f"raftd {found} on {', '.join(names)}" for found, names in by_version.items()]
+    for name, release in nodes.items():
+        by_version.setdefault(release, []).append(name)
+    lines += [f"raftd {release} on {', '.join(names)}" for release, names in by_version.items()]
     if len(by_version) > 1:
         lines.append("Until all nodes have the newest version, each of them can go back to the old one.")
-    output.emit(options, value, [raftctl.__version__], lambda: "\n".join(lines))
+    output.emit(options, payload, [raftctl.__version__], lambda: "\n".join(lines))
 
 
-async def _infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
+async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
 
     try:
         # This also asks the workers.

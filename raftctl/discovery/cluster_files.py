@@ -128,7 +128,7 @@ class NodeStatus(Record):
     started_at: str | None = None
 
 
-class _Identity(Record):
+class _StoreIdentity(Record):
     """The part of a node's ``identity.json`` that raftctl reads."""
 
     store_id: HexId
@@ -239,7 +239,7 @@ class ClusterDirectory:
     def store_id(self, node: NodeRecord) -> str | None:
         """Return the store id of a node, or None if it has not chosen one yet."""
         with contextlib.suppress(OSError, ValueError):
-            return node.store_id or decode(read_small(self.identity_file(node.name)), _Identity).store_id
+            return node.store_id or decode(read_small(self.identity_file(node.name)), _StoreIdentity).store_id
         return None
 
     def identity_file(self, name: str) -> Path:
@@ -263,14 +263,16 @@ class ClusterDirectory:
         except (FileNotFoundError, NotADirectoryError):
             return None
         try:
-            found = decode(text, dict[str, Any])
-            if found["format"] not in (LEGACY_FORMAT, FORMAT):
-                self._refuse(f"has format {found['format']!r:.20}, but this raftctl reads format {FORMAT}")
+            document = decode(text, dict[str, Any])
+            if document["format"] not in (LEGACY_FORMAT, FORMAT):
+                self._raise_corrupt(
+                    f"has format {document['format']!r:.20}, but this raftctl reads format {FORMAT}"
+                )
             return decode(text, ClusterRecord, strict=False)
         except ValueError as error:
-            self._refuse(f"cannot be read: {error}")
+            self._raise_corrupt(f"cannot be read: {error}")
         except KeyError:
-            self._refuse("cannot be read")
+            self._raise_corrupt("cannot be read")
 
     def require(self, *, allow_legacy: bool = False) -> ClusterRecord:
         """Return the cluster's record.
@@ -317,18 +319,18 @@ class ClusterDirectory:
         """
         self.remote_status.pop(node, None)
         locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as stack:
             for name, lock in sorted(locks.items()):
-                if not held.enter_context(try_lock(lock, fcntl.LOCK_EX)):
-                    raise self._runs_elsewhere([name], WRONG_HOST_HINT)
+                if not stack.enter_context(try_lock(lock, fcntl.LOCK_EX)):
+                    raise self._wrong_host_error([name], WRONG_HOST_HINT)
             if not node:
                 self._record_file.unlink(missing_ok=True)
             # On NFS, a directory cannot be deleted while a file in it is open. So delete the locks afterwards.
             remove_tree(self.path / node, locks.values())
         return remove_tree(self.path / node)
 
-    def _refuse(self, what: str) -> NoReturn:
-        raise CorruptState(f"{self._record_file} {what}", f"raftctl cluster down {self.name} --purge")
+    def _raise_corrupt(self, problem: str) -> NoReturn:
+        raise CorruptState(f"{self._record_file} {problem}", f"raftctl cluster down {self.name} --purge")
 
     # --- host.json ----------------------------------------------------------------------------------------------------
 
@@ -348,16 +350,16 @@ class ClusterDirectory:
     def process(self, name: str) -> NodeProcess | None:
         """Return the last process of a node, which may have ended; None if it is not known."""
         try:
-            found = decode(read_small(self._pid_file(name)), NodeProcess)
+            process = decode(read_small(self._pid_file(name)), NodeProcess)
         except (OSError, ValueError):
-            return self._lock_holder(name)
-        if found.directory not in (None, self.inode):
+            return self._find_lock_holder(name)
+        if process.directory not in (None, self.inode):
             return None  # this directory is a copy, and the process belongs to the original cluster
-        if found.host == os.uname().nodename and not is_alive(found.identity):
-            return self._lock_holder(name) or found
-        return found
+        if process.host == os.uname().nodename and not is_alive(process.identity):
+            return self._find_lock_holder(name) or process
+        return process
 
-    def _lock_holder(self, name: str) -> NodeProcess | None:
+    def _find_lock_holder(self, name: str) -> NodeProcess | None:
         """Return the process that holds the lock of a node, if it is the node's raftd on this machine.
 
         A command starts a process first, and then writes ``pid.json``. It may be killed in between.
@@ -386,14 +388,14 @@ class ClusterDirectory:
 
     def recovery_hint(self, name: str) -> str:
         """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
-        absent = self.unavailable_nodes()
-        word = absent.get(name, "")
+        unavailable = self.unavailable_nodes()
+        reason = unavailable.get(name, "")
         if name in self.failed_entries():
-            has_quorum = self.require().has_quorum_without(absent)
+            has_quorum = self.require().has_quorum_without(unavailable)
             return f"raftctl node replace {name}" if has_quorum else failed_entry_hint(self.name)
-        if word == "paused":
+        if reason == "paused":
             return f"raftctl node resume {name}"
-        return f"raftctl node replace {name}" if word == NO_FILES else local_start_hint(name)
+        return f"raftctl node replace {name}" if reason == NO_FILES else local_start_hint(name)
 
     def state(self, name: str) -> ProcessState:
         """Return the state of a node's last process.
@@ -445,29 +447,29 @@ class ClusterDirectory:
 
     def require_local(self, names: Iterable[str]) -> None:
         """Raise CliError (exit code 6) if one of these nodes runs, but its process cannot be seen from here."""
-        away = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
-        if away:
-            stale = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
-            raise self._runs_elsewhere(
-                away, WRONG_HOST_HINT + ("" if any(map(self._is_locked, away)) else stale)
+        remote = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
+        if remote:
+            stale_hint = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
+            raise self._wrong_host_error(
+                remote, WRONG_HOST_HINT + ("" if any(map(self._is_locked, remote)) else stale_hint)
             )
 
-    def _runs_elsewhere(self, names: list[str], try_: str) -> CliError:
-        where = f"cluster {self.name!r} is {self.describe_location(names[0])}"
-        return CliError(f"{where}: {', '.join(names)} cannot be seen from here", try_, ExitCode.REJECTED)
+    def _wrong_host_error(self, names: list[str], hint: str) -> CliError:
+        location = f"cluster {self.name!r} is {self.describe_location(names[0])}"
+        return CliError(f"{location}: {', '.join(names)} cannot be seen from here", hint, ExitCode.REJECTED)
 
     def unavailable_nodes(self) -> dict[str, str]:
         """Return the nodes whose processes cannot answer, and why (`Endpoints.absent`)."""
         record = self.read()
-        found = {}
+        reasons = {}
         for node in record.nodes if record is not None else ():
             status = self.status(node.name)
             if status.state not in (ProcessState.RUNNING, ProcessState.UNKNOWN):
-                why = self._why_unusable(node) if status.state is ProcessState.GONE else ""
-                found[node.name] = why or status.label
-        return found
+                reason = self._diagnose_unusable(node) if status.state is ProcessState.GONE else ""
+                reasons[node.name] = reason or status.label
+        return reasons
 
-    def _why_unusable(self, node: NodeRecord) -> str:
+    def _diagnose_unusable(self, node: NodeRecord) -> str:
         """Return why a member that is down cannot start again; empty if it can.
 
         Its files are missing, it was unable to apply an entry, or raftd refused its files at the last start and advised
@@ -488,7 +490,9 @@ class ClusterDirectory:
             for name in self.unavailable_nodes()
             if self.has_store(name)
         }
-        return {name: one.message for name, one in errors.items() if one and one.remedy is Remedy.RECOVER}
+        return {
+            name: error.message for name, error in errors.items() if error and error.remedy is Remedy.RECOVER
+        }
 
     def remove_pid_file(self, name: str) -> None:
         """Delete ``pid.json`` of a node, because the node's process has ended."""
@@ -496,16 +500,16 @@ class ClusterDirectory:
 
     def processes(self) -> dict[str, ProcessIdentity]:
         """Return the last process of every node by name. This works even if ``cluster.json`` is damaged."""
-        found = {path.name: self.process(path.name) for path in sorted(self.path.glob("*/"))}
-        return {name: process.identity for name, process in found.items() if process is not None}
+        processes = {path.name: self.process(path.name) for path in sorted(self.path.glob("*/"))}
+        return {name: process.identity for name, process in processes.items() if process is not None}
 
     def endpoints(self, record: ClusterRecord) -> Endpoints:
         """Return how to reach the cluster. Raises CorruptState or ConfigError if its join files cannot be used."""
-        own = join_file.read(self.newest_join_file(record))
+        credentials = join_file.read(self.newest_join_file(record))
         return Endpoints(
             tuple((node.name, node.address) for node in record.possible_members),
-            own.token,
-            own.signing_certificates,
+            credentials.token,
+            credentials.signing_certificates,
             self.name,
             self.recovery_hint,
             self.unavailable_nodes,
@@ -516,12 +520,12 @@ class ClusterDirectory:
         )
 
 
-def remove_tree(path: Path, but: Collection[Path] = ()) -> tuple[Path, ...]:
-    """Delete a directory with its contents, except the files in `but` and their directories.
+def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
+    """Delete a directory with its contents, except the files in `exclude` and their directories.
 
     Return the mount points in it: they are emptied, but cannot be deleted while they are mounted.
     """
-    if path in but:
+    if path in exclude:
         return (path,)
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
@@ -530,9 +534,9 @@ def remove_tree(path: Path, but: Collection[Path] = ()) -> tuple[Path, ...]:
     # fails. Ignore this: deleting the files fails too, with a more useful error.
     with contextlib.suppress(PermissionError):
         path.chmod(0o700)
-    left = tuple(one for child in list(path.iterdir()) for one in remove_tree(child, but))
-    if left:
-        return left
+    remaining = tuple(entry for child in list(path.iterdir()) for entry in remove_tree(child, exclude))
+    if remaining:
+        return remaining
     try:
         path.rmdir()
     except OSError as error:
@@ -562,10 +566,10 @@ def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
 def cluster_names() -> tuple[str, ...]:
     """Return the names of all local clusters of this user, also of damaged ones, in alphabetical order."""
     try:
-        found = [path.name for path in state_home().iterdir() if ClusterDirectory(path.name).exists()]
+        names = [path.name for path in state_home().iterdir() if ClusterDirectory(path.name).exists()]
     except (FileNotFoundError, NotADirectoryError):
         return ()
-    return tuple(sorted(name for name in found if re.fullmatch(_CLUSTER_DIRECTORY, name)))
+    return tuple(sorted(name for name in names if re.fullmatch(_CLUSTER_DIRECTORY, name)))
 
 
 def write_json(path: Path, value: Record) -> None:

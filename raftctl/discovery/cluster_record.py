@@ -20,10 +20,10 @@ DEFAULT_ALLOW: Final = ("python", "shell")
 """The kinds of tasks that a new cluster allows. They run any code. This is safe because nodes listen on HOST only, and
 only the owner of the cluster can read its join files."""
 
-_WORK_ID = r"[tj]\d+"
+_TASK_OR_JOB_ID = r"[tj]\d+"
 
 HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{0,16}\Z")]
-_Name = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
+_NodeName = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
 """The name of a node is also that of a directory, which ``node remove`` deletes."""
 
 
@@ -62,7 +62,7 @@ class NodeRecord(Record, omit_defaults=True, forbid_unknown_fields=True):
         ssh: ``[USER@]HOST`` for ssh; empty if it runs on this machine.
     """
 
-    name: _Name
+    name: _NodeName
     store_id: HexId
     port: Annotated[int, Meta(gt=0, lt=65535)]
     joined: bool = True
@@ -108,10 +108,10 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         for node in self.nodes:
             if node.name == name:
                 return node
-        one_of = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
-        if re.fullmatch(_WORK_ID, name):
-            one_of = f"raftctl cancel {name}, to end a task or job"
-        raise CliError(f"cluster {self.name!r} has no node {name!r}", one_of, ExitCode.NOT_FOUND)
+        hint = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
+        if re.fullmatch(_TASK_OR_JOB_ID, name):
+            hint = f"raftctl cancel {name}, to end a task or job"
+        raise CliError(f"cluster {self.name!r} has no node {name!r}", hint, ExitCode.NOT_FOUND)
 
     def require_nodes(self, names: Iterable[str]) -> None:
         """Raise the error of `node` if one of these is not the name of a node."""
@@ -155,17 +155,17 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
 
     def has_quorum_without(self, lost: Collection[str]) -> bool:
         """Return whether the other members are still a majority if these nodes are lost."""
-        left = sum(node.name not in lost for node in self.members)
-        return left > len(self.members) // 2
+        survivors = sum(node.name not in lost for node in self.members)
+        return survivors > len(self.members) // 2
 
     def with_node(self, node: NodeRecord) -> "ClusterRecord":
         """Return the record with this node. If there is already a node with its name, replace that one."""
         if node.name in self.names:
-            return replace(self, nodes=tuple(node if one.name == node.name else one for one in self.nodes))
-        given = "worker_numbers_given" if node.worker else "numbers_given"
+            return replace(self, nodes=tuple(node if old.name == node.name else old for old in self.nodes))
+        counter = "worker_numbers_given" if node.worker else "numbers_given"
         pattern = r"w[1-9][0-9]{0,3}" if node.worker else r"n[1-9][0-9]{0,3}"
         number = int(node.name[1:]) if re.fullmatch(pattern, node.name) else 0
-        return replace(self, nodes=(*self.nodes, node), **{given: max(getattr(self, given), number)})
+        return replace(self, nodes=(*self.nodes, node), **{counter: max(getattr(self, counter), number)})
 
     def without_node(self, name: str) -> "ClusterRecord":
         """Return the record without this node."""

@@ -43,7 +43,7 @@ class TaskDefaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     inherit_env: tuple[str, ...] = ()
 
 
-_TABLE = (
+_TABLE_HINT = (
     'a line ["~/anna.join"] or [NAME] for the cluster, and below it only cwd = "." and inherit_env = ["PATH"]'
 )
 
@@ -78,34 +78,37 @@ def read_file() -> Mapping[str, Any]:
     """Return the contents of the settings file; empty if there is none. Raises UsageError if it is invalid."""
     path = config_file()
     try:
-        found = decode(read_small(path), dict[str, Any], toml=True)
+        config = decode(read_small(path), dict[str, Any], toml=True)
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except ValueError as error:
         raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
-    for name, value in found.items():
+    for name, value in config.items():
         if name not in SETTING_NAMES and isinstance(value, dict) and name.isprintable():
             try:
-                found[name] = msgspec.convert(value, TaskDefaults)
+                config[name] = msgspec.convert(value, TaskDefaults)
             except msgspec.ValidationError as error:
-                raise UsageError(f"the table {name!r} in {path} is not valid: {error}", _TABLE) from None
+                raise UsageError(f"the table {name!r} in {path} is not valid: {error}", _TABLE_HINT) from None
         elif name not in SETTING_NAMES:
             raise UsageError(
-                f"there is no setting {name!r} in {path}", f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE}"
+                f"there is no setting {name!r} in {path}",
+                f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE_HINT}",
             )
         elif not isinstance(value, str):
             raise UsageError(f"{name} in {path} must be text in quotes", f'{name} = "{value}"')
-    return found
+    return config
 
 
 def write_setting(name: str, value: str) -> None:
     """Change a setting in the file; an empty value removes it. Other lines, such as comments, are kept."""
     path = config_file()
     lines = path.read_text(encoding="utf-8").splitlines() if read_file() or path.exists() else []
-    kept = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
+    new_lines = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:
-        first_table = next((at for at, line in enumerate(kept) if line.lstrip().startswith("[")), len(kept))
-        kept.insert(first_table, f"{name} = {json.dumps(value, ensure_ascii=False)}")
+        first_table = next(
+            (index for index, line in enumerate(new_lines) if line.lstrip().startswith("[")), len(new_lines)
+        )
+        new_lines.insert(first_table, f"{name} = {json.dumps(value, ensure_ascii=False)}")
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as file:
-        file.write("".join(f"{line}\n" for line in kept).encode())
+        file.write("".join(f"{line}\n" for line in new_lines).encode())

@@ -43,7 +43,7 @@ def failed_entry_hint(cluster: str) -> str:
     return f"{lost_majority_hint(cluster)} --accept-loss"
 
 
-def _ignore(*_: str) -> None:
+def _noop(*_: str) -> None:
     """Do nothing. The default of `Endpoints.save_leader`."""
 
 
@@ -86,14 +86,14 @@ class Endpoints(Record):
     own_node: tuple[str, int] = ("", 0)
     least_timeout_s: float = 0.0
     last_leader: str = ""
-    note_leader: Callable[[str], None] = _ignore
+    note_leader: Callable[[str], None] = _noop
     find_again: "Callable[[], Endpoints] | None" = None
 
     @property
     def title(self) -> str:
         """Return the cluster's name, or its addresses if it has none, and the number of nodes: ``'test', 3 nodes``."""
-        where = repr(self.cluster) if self.cluster else ",".join(address for _, address in self.addresses)
-        return f"{where}, {pluralize(len(self.addresses), 'node')}"
+        label = repr(self.cluster) if self.cluster else ",".join(address for _, address in self.addresses)
+        return f"{label}, {pluralize(len(self.addresses), 'node')}"
 
     @property
     def place(self) -> str:

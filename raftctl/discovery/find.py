@@ -41,13 +41,13 @@ def find_endpoints(
         return cluster
     if token is not None and not (token.isascii() and token.isprintable()):
         raise UsageError("the token contains characters that are not printable ASCII", "leave out the token")
-    found = locate(Target(cluster).with_address(address))
-    return found if token is None else _with_token(found, token)
+    endpoints = locate(Target(cluster).with_address(address))
+    return endpoints if token is None else _with_token(endpoints, token)
 
 
-def _with_token(found: Endpoints, token: str) -> Endpoints:
-    again = found.find_again
-    return replace(found, token=token, find_again=again and (lambda: _with_token(again(), token)))
+def _with_token(endpoints: Endpoints, token: str) -> Endpoints:
+    reload = endpoints.find_again
+    return replace(endpoints, token=token, find_again=reload and (lambda: _with_token(reload(), token)))
 
 
 def locate(target: Target) -> Endpoints:
@@ -56,41 +56,43 @@ def locate(target: Target) -> Endpoints:
         return load_endpoints(resolve_cluster(target.cluster))
     target = target.resolve()
     nodes = (target.addresses or "").split(",")
-    addresses = tuple(_checked(one.strip()) for one in nodes if one.strip())
+    addresses = tuple(_validate_address(node.strip()) for node in nodes if node.strip())
     if not addresses and target.join_file is None:
         raise UsageError("--address is empty", "--address 127.0.0.1:4001,127.0.0.1:4002")
     if target.join_file is not None:
-        found = _of_join_file(target.join_file)
+        endpoints = _from_join_file(target.join_file)
     elif target.cluster is not None:
-        found = load_endpoints(resolve_cluster(target.cluster))
+        endpoints = load_endpoints(resolve_cluster(target.cluster))
     elif own_node := os.environ.get("RAFTCTL_OWN_NODE"):
-        found = _of_task(own_node, _local_cluster_of(addresses))
+        endpoints = _from_task_environment(own_node, _match_default_cluster(addresses))
     elif file := default_join_file():
-        found = _of_join_file(file)
-    elif (local := _local_cluster_of(addresses)) is not None:
-        found = local
+        endpoints = _from_join_file(file)
+    elif (local := _match_default_cluster(addresses)) is not None:
+        endpoints = local
     else:
         raise UsageError(
             f"an address is not enough, even with a token: the node at {addresses[0]} must prove that it belongs to "
             "your cluster",
             "add -c NAME for a local cluster, or --join-file FILE",
         )
-    names = {one: name for name, one in found.addresses}
-    return replace(found, addresses=tuple((names.get(one, ""), one) for one in addresses) or found.addresses)
+    names = {node: name for name, node in endpoints.addresses}
+    return replace(
+        endpoints, addresses=tuple((names.get(node, ""), node) for node in addresses) or endpoints.addresses
+    )
 
 
-def _local_cluster_of(addresses: Sequence[str]) -> Endpoints | None:
+def _match_default_cluster(addresses: Sequence[str]) -> Endpoints | None:
     """Return the default local cluster if all these addresses belong to its nodes; otherwise None."""
     try:
         name = resolve_cluster()
-        is_own = {node.address for node in local_nodes(name)}.issuperset(addresses)
+        is_match = {node.address for node in local_nodes(name)}.issuperset(addresses)
     except CliError:
         # The addresses may belong to another cluster, which must work even if this one is broken.
         return None
-    return load_endpoints(name) if is_own else None
+    return load_endpoints(name) if is_match else None
 
 
-def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
+def _from_task_environment(own_node: str, local: Endpoints | None) -> Endpoints:
     """Return how a task reaches the cluster in which it runs.
 
     Args:
@@ -100,26 +102,26 @@ def _of_task(own_node: str, local: Endpoints | None) -> Endpoints:
     """
     store_id, address, path = own_node.split(" ", 2)
     token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")
-    found = local or Endpoints((), token, certificates, wake=remote_start_hint)
-    found = replace(found, certificates=certificates, own_node=(address, int(store_id, 16)))
-    return _with_token(replace(found, find_again=partial(_of_task, own_node, local)), token)
+    endpoints = local or Endpoints((), token, certificates, wake=remote_start_hint)
+    endpoints = replace(endpoints, certificates=certificates, own_node=(address, int(store_id, 16)))
+    return _with_token(replace(endpoints, find_again=partial(_from_task_environment, own_node, local)), token)
 
 
-def _of_join_file(name: str) -> Endpoints:
+def _from_join_file(name: str) -> Endpoints:
     path = Path(name).expanduser()
-    found = join_file.read(path)
+    content = join_file.read(path)
     return Endpoints(
-        found.addresses,
-        found.token,
-        found.signing_certificates,
+        content.addresses,
+        content.token,
+        content.signing_certificates,
         wake=remote_start_hint,
         join_file=str(path),
-        name_in_file=found.cluster,
-        find_again=partial(_of_join_file, str(path.absolute())),
+        name_in_file=content.cluster,
+        find_again=partial(_from_join_file, str(path.absolute())),
     )
 
 
-def _checked(address: str) -> str:
+def _validate_address(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
         raise UsageError(f"{address!r} is not an address", "--address HOST:PORT")

@@ -23,7 +23,7 @@ from raftctl.errors import CliError
 from raftd.base.bounded_read import read_small
 from raftd.base.replacing import replacing
 
-_LEADER = "_leader"
+_LEADER_FILE = "_leader"
 
 
 def save_submission(cluster: str, task_id: str, request_id: str) -> None:
@@ -34,20 +34,20 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
         task_id: for a retry that has brought back tasks, also their range: ``t11,t12-t13``.
     """
     with contextlib.suppress(OSError, CliError):  # the task was accepted, so the command must not fail
-        file = _file(cluster)
+        file = _session_path(cluster)
         if file is None:
             return
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _remove_old(file.parent)
-        with replacing(file) as new:
-            new.write(f"{task_id} {request_id}".encode())
+            _remove_stale(file.parent)
+        with replacing(file) as stream:
+            stream.write(f"{task_id} {request_id}".encode())
 
 
 def load_submission(cluster: str) -> tuple[str, str]:
     """Return the arguments of the last `save_submission` from this terminal; empty strings if there is none."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
-        file = _file(cluster)
+        file = _session_path(cluster)
         if file is not None:
             task_id, _, request_id = read_small(file).decode().partition(" ")
             return task_id, request_id
@@ -58,29 +58,29 @@ def save_leader(address: str) -> None:
     """Store the address of the leader, or an empty one. It is only a hint, so all clusters share one file."""
     with contextlib.suppress(OSError, CliError):  # the hint is optional, so the command must not fail
         state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
-        with replacing(state_home() / _LEADER) as new:
-            new.write(address.encode())
+        with replacing(state_home() / _LEADER_FILE) as stream:
+            stream.write(address.encode())
 
 
 def load_leader() -> str:
     """Return the argument of the last `save_leader`; empty if there is none. It can belong to another cluster."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
-        return read_small(state_home() / _LEADER).decode()
+        return read_small(state_home() / _LEADER_FILE).decode()
     return ""
 
 
-def _file(cluster: str) -> Path | None:
+def _session_path(cluster: str) -> Path | None:
     """Return the file of this terminal. None if there is no session, or if this process belongs to a task."""
     session = os.getsid(0)
     if not session or "RAFTD_PRIORITY" in os.environ:
         return None
-    first = identify(session)
-    started = "" if first is None else first.started
+    session_leader = identify(session)
+    started = "" if session_leader is None else session_leader.started
     name = re.sub(r"[^\w.-]", "_", f"{started}-{cluster}")
     return state_home() / "_last" / f"{session}-{name}"
 
 
-def _remove_old(directory: Path) -> None:
+def _remove_stale(directory: Path) -> None:
     """Remove the files of terminals that were closed."""
     for file in directory.iterdir():
         try:

@@ -22,7 +22,7 @@ class LockTimeout(CliError):
 
 
 @contextlib.contextmanager
-def lock_cluster(cluster_name: str, timeout_s: float, what: str = "") -> Iterator[None]:
+def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iterator[None]:
     """Hold the lock of a cluster, so that only one command changes it at a time.
 
     The lock file is not in the cluster's directory. Otherwise ``cluster down`` would delete the file while other
@@ -46,7 +46,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, what: str = "") -> Iterato
             "set XDG_STATE_HOME to a directory that you can write to",
         ) from error
     try:
-        _acquire(descriptor, what or f"cluster {cluster_name!r}", time.monotonic() + timeout_s)
+        _acquire(descriptor, subject or f"cluster {cluster_name!r}", time.monotonic() + timeout_s)
         # Write this command into the lock file. If another command cannot get the lock, its error names this command.
         # Ignore a full disk, because `cluster down` must work even then.
         with contextlib.suppress(OSError):
@@ -57,7 +57,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, what: str = "") -> Iterato
         os.close(descriptor)  # releases the lock
 
 
-def _acquire(descriptor: int, what: str, deadline: float) -> None:
+def _acquire(descriptor: int, subject: str, deadline: float) -> None:
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -65,7 +65,7 @@ def _acquire(descriptor: int, what: str, deadline: float) -> None:
             if time.monotonic() >= deadline:
                 holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another process"
                 raise LockTimeout(
-                    f"{what} is being changed by {holder}",
+                    f"{subject} is being changed by {holder}",
                     "wait until it has ended, then run this command again",
                     ExitCode.REJECTED,
                 ) from None
@@ -86,11 +86,11 @@ def try_lock(path: Path, operation: int) -> Iterator[bool]:
     Args:
         operation: ``fcntl.LOCK_EX``; or ``fcntl.LOCK_SH`` to look at the lock, which must take only a moment.
     """
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as stack:
         is_free = True
         try:
             flags = os.O_RDWR if operation == fcntl.LOCK_EX else os.O_RDONLY  # NFS needs this
-            held.callback(os.close, lock_file(str(path), flags, operation))
+            stack.callback(os.close, lock_file(str(path), flags, operation))
         except LockHeld:
             is_free = False
         except (OSError, LocksUnsupported):

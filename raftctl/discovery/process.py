@@ -28,7 +28,7 @@ _THREADS_FIELD = 17
 _START_TIME_FIELD = 19
 _PENDING_FIELD = 28
 
-_EXITING = 0x4 | 0x400  # PF_EXITING and PF_SIGNALED: the process ends, or a signal has ended it
+_EXIT_FLAGS = 0x4 | 0x400  # PF_EXITING and PF_SIGNALED: the process ends, or a signal has ended it
 _KILL_PENDING = 1 << signal.SIGKILL - 1
 
 
@@ -51,16 +51,16 @@ class ProcessState(StrEnum):
 
 def identify(pid: int) -> ProcessIdentity | None:
     """Return the process that has this pid now, or None if there is none."""
-    looked = _read_state(pid)
-    return None if looked is None else ProcessIdentity(pid, looked[1])
+    stat = _read_state(pid)
+    return None if stat is None else ProcessIdentity(pid, stat[1])
 
 
 def get_state(identity: ProcessIdentity) -> ProcessState:
     """Return the state of this process; GONE if its pid now belongs to another process."""
-    looked = _read_state(identity.pid)
-    if looked is None or looked[1] != identity.started:
+    stat = _read_state(identity.pid)
+    if stat is None or stat[1] != identity.started:
         return ProcessState.GONE
-    letter = looked[0]
+    letter = stat[0]
     if letter in "ZX":
         return ProcessState.GONE
     return ProcessState.PAUSED if letter == "T" else ProcessState.RUNNING
@@ -81,10 +81,10 @@ def is_exiting(identity: ProcessIdentity) -> bool:
 
     The kernel needs some time to end a process, above all if the machine is busy or the process uses much memory.
     """
-    return _read_state(identity.pid) == (_ENDING, identity.started)
+    return _read_state(identity.pid) == (_EXITING_STATE, identity.started)
 
 
-def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
+def send_signal(identity: ProcessIdentity, signum: int) -> bool:
     """Send a signal to this process. Return False if it has ended.
 
     On Linux a pidfd is opened before the start time is checked, so that the signal cannot reach a new process with the
@@ -96,9 +96,9 @@ def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
             return False
         try:
             if pidfd is None:
-                os.kill(identity.pid, signal_number)
+                os.kill(identity.pid, signum)
             else:
-                signal.pidfd_send_signal(pidfd, signal_number)
+                signal.pidfd_send_signal(pidfd, signum)
         except ProcessLookupError:
             return False
     return True
@@ -106,14 +106,14 @@ def send_signal(identity: ProcessIdentity, signal_number: int) -> bool:
 
 def wait_for_exit(identities: Iterable[ProcessIdentity], timeout_s: float) -> tuple[ProcessIdentity, ...]:
     """Wait until all of these processes have ended, at most `timeout_s`. Return those that still run."""
-    awaited = tuple(identities)
+    processes = tuple(identities)
     deadline = time.monotonic() + timeout_s
-    while (left := tuple(filter(is_alive, awaited))) and time.monotonic() < deadline:
+    while (survivors := tuple(filter(is_alive, processes))) and time.monotonic() < deadline:
         time.sleep(POLL_S)
-    for identity in awaited:
-        if identity not in left:
+    for identity in processes:
+        if identity not in survivors:
             _reap(identity)
-    return left
+    return survivors
 
 
 def find_by_marker(variable: str, values: Iterable[str]) -> tuple[ProcessIdentity, ...]:
@@ -122,8 +122,8 @@ def find_by_marker(variable: str, values: Iterable[str]) -> tuple[ProcessIdentit
     This finds the processes that a node has left behind when it ended. On systems other than Linux, the result is
     empty.
     """
-    wanted = set(values)
-    return tuple(identity for identity, found in find_by_variable(variable) if found[variable] in wanted)
+    markers = set(values)
+    return tuple(identity for identity, environ in find_by_variable(variable) if environ[variable] in markers)
 
 
 def find_by_variable(variable: str) -> Iterator[tuple[ProcessIdentity, Mapping[str, str]]]:
@@ -143,21 +143,21 @@ def read_environment(pid: int) -> dict[str, str]:
         text = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
     except OSError:  # the process has ended, or belongs to another user
         return {}
-    return dict(one.split("=", 1) for one in text.split("\0") if "=" in one)
+    return dict(entry.split("=", 1) for entry in text.split("\0") if "=" in entry)
 
 
-_ENDING = "E"
+_EXITING_STATE = "E"
 
 
 def _read_state(pid: int) -> tuple[str, str] | None:
     """Return the state and the start time of the process that has this pid now.
 
-    The state is the letter that ``ps`` shows, or _ENDING for a process that is ending.
+    The state is the letter that ``ps`` shows, or _EXITING_STATE for a process that is ending.
     """
-    return _look_linux(pid) if LINUX else _read_ps(pid)
+    return _read_procfs(pid) if LINUX else _read_ps(pid)
 
 
-def _look_linux(pid: int) -> tuple[str, str] | None:
+def _read_procfs(pid: int) -> tuple[str, str] | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -166,9 +166,9 @@ def _look_linux(pid: int) -> tuple[str, str] | None:
     state = fields[_STATE_FIELD]
     if state in "ZX":
         if int(fields[_THREADS_FIELD]) > 1:  # only the main thread has ended
-            state = _ENDING
-    elif int(fields[_FLAGS_FIELD]) & _EXITING or int(fields[_PENDING_FIELD]) & _KILL_PENDING:
-        state = _ENDING
+            state = _EXITING_STATE
+    elif int(fields[_FLAGS_FIELD]) & _EXIT_FLAGS or int(fields[_PENDING_FIELD]) & _KILL_PENDING:
+        state = _EXITING_STATE
     # The start time is counted from the start of the system. So add the id of this start: otherwise, a process from
     # before a reboot could have the same pid and start time as one that runs now.
     return state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}"
@@ -194,7 +194,7 @@ def _read_ps(pid: int) -> tuple[str, str] | None:
     if len(fields) != 2:
         return None
     letters, started = fields
-    return _ENDING if _ENDING in letters else letters[0], " ".join(started.split())
+    return _EXITING_STATE if _EXITING_STATE in letters else letters[0], " ".join(started.split())
 
 
 def _open_pidfd(pid: int, stack: contextlib.ExitStack) -> int | None:

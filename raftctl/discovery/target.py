@@ -13,7 +13,7 @@ DEFAULT_CLUSTER = "default"
 
 NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 """The name of a local cluster, or of one of its nodes."""
-_ADDRESS = r"(?:\w+://)?([\w.-]+:\d+)/?"
+_ADDRESS_PATTERN = r"(?:\w+://)?([\w.-]+:\d+)/?"
 """Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
 
 
@@ -77,7 +77,7 @@ def default_join_file() -> str:
     """Return RAFTCTL_JOIN_FILE, or else the join file of ``cluster use``; empty if neither applies."""
     if (file := os.environ.get("RAFTCTL_JOIN_FILE", "")) or os.environ.get("RAFTCTL_CLUSTER"):
         return file
-    return chosen if is_path(chosen := default_cluster()) else ""
+    return default if is_path(default := default_cluster()) else ""
 
 
 def is_path(cluster: str) -> bool:
@@ -101,14 +101,14 @@ def resolve_cluster(name: str | None = None) -> str:
 
 def default_cluster() -> str:
     """Return the name of the cluster that commands use if they name none. It may not exist."""
-    chosen = defaults.get_setting("cluster")
-    return DEFAULT_CLUSTER if chosen is None else chosen.value
+    setting = defaults.get_setting("cluster")
+    return DEFAULT_CLUSTER if setting is None else setting.value
 
 
 def validate_cluster_name(name: str) -> None:
     """Raise UsageError if a name is not valid. Valid names can be directory names on every system."""
     if not re.fullmatch(NAME_PATTERN, name):
-        if address := re.fullmatch(_ADDRESS, name):
+        if address := re.fullmatch(_ADDRESS_PATTERN, name):
             raise UsageError(
                 f"{name!r} is an address, not the name of a cluster",
                 f'address="{address[1]}" in Python, or --address {address[1]} in the shell',

@@ -87,7 +87,7 @@ def test_every_source_belongs_to_a_parameter() -> None:
 
     for name in root.COMMANDS:
         collect(name, root.get_root().get_command(None, name))
-    assert set(completion._SOURCES) <= names
+    assert set(completion._COMPLETERS) <= names
 
 
 def complete(*arguments: str) -> tuple[int, str, str]:

@@ -36,7 +36,7 @@ HOUR_S = 3_600
 def test_a_renderer_that_loads_slowly_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "PACKAGE", "json")
     monkeypatch.setattr(doctor, "IMPORT_TIMEOUT_S", 0.0)
-    assert "takes more than 0 s" in doctor._renderer().message
+    assert "takes more than 0 s" in doctor._check_renderer().message
 
 
 @pytest.mark.cluster(3)
@@ -181,7 +181,7 @@ def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: ThreadedClus
 def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(doctor, "_renderer", lambda: doctor.Finding("ok", "the renderer is here"))
+    monkeypatch.setattr(doctor, "_check_renderer", lambda: doctor.Finding("ok", "the renderer is here"))
     cluster.stop("n1")
     return cluster.register("default", 1)
 
