@@ -1,7 +1,7 @@
-"""Errors of the command line: wrong arguments, a missing cluster, a timeout, a failure of the system.
+"""CLI exceptions, and messages and hints for OS errors.
 
-They are subclasses of ``raftd.errors.RaftdError``, like the errors of nodes and of the SDK. The command line prints a
-``RaftdError`` as ``error: ...`` and ``try: ...``. Any other exception is a bug, and the message says so.
+Like node and SDK errors, these derive from ``raftd.errors.RaftdError``, which the CLI prints as ``error: ...`` and
+``try: ...``. Unexpected exceptions are reported as bugs.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from raftd.errors import ExitCode, RaftdError
 
 
 class CliError(RaftdError):
-    """A failure of a command.
+    """An expected command failure.
 
     Args:
-        exit_code: the exit code of ``raftctl`` if this error ends the command.
+        exit_code: the status with which ``raftctl`` exits.
 
     Attributes:
-        details: lines that are printed below the message, if several things have failed.
+        details: extra lines printed below the message, for multiple failures.
     """
 
     details: tuple[str, ...] = ()
@@ -33,13 +33,13 @@ class CliError(RaftdError):
 
 
 class UsageError(CliError):
-    """The command line is wrong. Exit code 2."""
+    """The command line is invalid (exit code 2)."""
 
     def __init__(self, message: str, try_: str = "") -> None:
         super().__init__(message, try_, ExitCode.USAGE)
 
 
-# --- failures of the system ------------------------------------------------------------------------------------------
+# --- OS errors --------------------------------------------------------------------------------------------------------
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
@@ -49,12 +49,11 @@ _ERRNO_HINTS = {
     errno.EDQUOT: _DISK_FULL_HINT,
     errno.EMFILE: "raise the limit of open files with ulimit -n, then run the same command again",
 }
-"""For some error numbers of the operating system: what the user can do."""
 
 
 @contextlib.contextmanager
 def attach_filename(path: Path) -> Iterator[None]:
-    """Add this file's name to an OSError. Without it, the error of a write does not say which disk is full."""
+    """Attach `path` to any OSError from the block, so that a failed write shows which disk is full."""
     try:
         yield
     except OSError as error:
@@ -63,8 +62,8 @@ def attach_filename(path: Path) -> Iterator[None]:
 
 
 def format_os_error(error: OSError) -> str:
-    """Return what failed and why."""
-    # All writes to files are inside `attach_filename`. So an error without a file name is about standard output.
+    """Format an OSError as ``file: reason``."""
+    # All file writes use `attach_filename`, so a write error without a file name came from stdout.
     fallback = "standard output" if error.errno in (*_DISK_FULL_ERRNOS, errno.EIO, errno.EPIPE) else ""
     filename = error.filename or fallback
     if error.errno == errno.ENOENT and not filename:  # raised by os.getcwd
@@ -73,20 +72,15 @@ def format_os_error(error: OSError) -> str:
 
 
 def is_disk_full(error: OSError) -> bool:
-    """Return whether the error means that the disk is full."""
+    """Return whether the error indicates a full disk or an exceeded quota."""
     return error.errno in _DISK_FULL_ERRNOS
 
 
 def hint_for_message(message: str) -> str:
-    """Return what the user can do about an error that another program has reported; empty if this is not known.
-
-    Args:
-        message: the text from that program. It may contain an error of the operating system, such as "No space left on
-            device".
-    """
+    """Return the hint for an OS error quoted in another program's message, or an empty string."""
     return next((hint for code, hint in _ERRNO_HINTS.items() if os.strerror(code) in message), "")
 
 
 def hint_for_os_error(error: OSError) -> str:
-    """Return what the user can do about the error; empty if there is nothing."""
+    """Return the hint for an OSError, or an empty string."""
     return _ERRNO_HINTS.get(error.errno or 0, "")

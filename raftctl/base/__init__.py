@@ -1,1 +1,1 @@
-"""Small parts that all packages of ``raftctl`` use: records, durations and text."""
+"""Utilities shared by all ``raftctl`` packages: records, argument validation and text formatting."""

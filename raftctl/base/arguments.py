@@ -1,7 +1,7 @@
-"""Checks the arguments of the SDK against their annotations, and converts those whose meaning is clear.
+"""Runtime validation and coercion of SDK arguments, driven by their type annotations.
 
-One item stands for a list, any iterable for a tuple, a path for its text, and a word for a member of an enum. Anything
-else raises a TypeError that names the argument. It does not show the value, which may be a secret.
+Only unambiguous values are coerced: a scalar or any iterable to a tuple, a path to a string, and a string to an enum
+member. Anything else raises a TypeError that names the argument but omits its value, which may be a secret.
 """
 
 import functools
@@ -37,7 +37,7 @@ _get_type_hints = functools.cache(get_type_hints)
 
 
 class Coerced(Generic[T, Input]):
-    """Tells type checkers that a field of a record has the type `T`, and that its constructor also takes `Input`."""
+    """Annotates a record field that has type `T` but also accepts `Input` in the constructor."""
 
     if TYPE_CHECKING:
 
@@ -51,7 +51,7 @@ class Coerced(Generic[T, Input]):
 
 
 class _TypeMismatch(Exception):
-    """A value, or an item of it, has a wrong type. The argument is this value or item."""
+    """Coercion failed. ``args[0]`` is the offending value, which may be nested in the argument."""
 
 
 def _coerce(value: Any, expected: Any) -> Any:
@@ -93,11 +93,11 @@ def _format_type(expected: Any) -> str:
 
 
 def coerce_argument(function: str, name: str, value: object, expected: Any) -> Any:
-    """Return the argument `name` of a function with the type `expected`.
+    """Coerce the argument `name` of `function` to the `expected` type.
 
     Raises:
-        TypeError: it cannot be converted.
-        ValueError: it is a word that the enum does not have.
+        TypeError: the value cannot be coerced.
+        ValueError: a string is not a member of the expected enum.
     """
     try:
         return _coerce(value, expected)
@@ -116,7 +116,7 @@ def coerce_argument(function: str, name: str, value: object, expected: Any) -> A
 
 
 def coerce_fields(record: Record) -> None:
-    """Convert all fields of a new record, in its ``__post_init__``. Raises like `coerce_argument`."""
+    """Coerce a record's fields in place, from its ``__post_init__``. Raises like `coerce_argument`."""
     cls: type = type(record)
     for name, expected in _get_type_hints(cls).items():
         if type(value := getattr(record, name)) is not expected:
@@ -124,7 +124,7 @@ def coerce_fields(record: Record) -> None:
 
 
 def validate_call(method: Method) -> Method:
-    """Return a method that converts its arguments first. It reads the annotations only when it is called."""
+    """Decorate a method to coerce its arguments. Annotations are evaluated lazily, on the first call."""
     code = method.__code__
     label = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
     names = code.co_varnames[1 : code.co_argcount]
@@ -137,7 +137,7 @@ def validate_call(method: Method) -> Method:
             coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]
         extra = args[len(names) :]
-        if varargs:  # cancel(ids) means cancel(*ids)
+        if varargs:  # treat cancel(ids) as cancel(*ids)
             expected = cast(Any, Iterable)[types[varargs]]
             extra = coerce_argument(label, varargs, extra[0] if len(extra) == 1 else extra, expected)
         keywords = {
@@ -154,7 +154,7 @@ def validate_call(method: Method) -> Method:
 
 
 def validate_methods(*, exclude: str = "") -> Callable[[type[T]], type[T]]:
-    """Return a decorator that applies `validate_call` to the public methods of a class, except the one with this name."""
+    """Return a class decorator that applies `validate_call` to every public method except `exclude`."""
 
     def decorate(cls: type[T]) -> type[T]:
         for name, member in list(vars(cls).items()):

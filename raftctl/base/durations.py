@@ -1,4 +1,4 @@
-"""Durations and dates as text, such as ``500ms``, ``1h30m`` and ``12:00:00``. A number without unit means seconds."""
+"""Parsing and formatting of durations (``500ms``, ``1h30m``) and timestamps. The default duration unit is seconds."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ format_duration = durations.format_duration
 
 
 def parse_duration_ms(text: str) -> int:
-    """Return a duration in milliseconds. Raises ``UsageError`` if it is not valid, or is longer than a year."""
+    """Parse a duration into milliseconds. Raises UsageError if it is malformed or exceeds a year."""
     try:
         return durations.parse_duration_ms(text)
     except ConfigError as error:
@@ -21,7 +21,7 @@ def parse_duration_ms(text: str) -> int:
 
 
 def format_whole_seconds(ms: int) -> str:
-    """Return a duration without fractions of a second, for the live screen: ``4 s``, ``3m05s``."""
+    """Format a duration for the live view, truncated to seconds: ``4 s``, ``3m05s``."""
     return f"{ms // 1_000} s" if ms < 60_000 else format_duration(ms)
 
 
@@ -30,24 +30,24 @@ def format_iso(ms: float) -> str: ...
 @overload
 def format_iso(ms: None) -> None: ...
 def format_iso(ms: float | None) -> str | None:
-    """Return a date like ``2026-01-31T12:00:00.123000Z``, always in UTC; None for None."""
+    """Format a Unix timestamp as ISO 8601 in UTC (``2026-01-31T12:00:00.123000Z``), passing None through."""
     if ms is None:
         return None
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def format_time(ms: float | None) -> str:
-    """Return the local time of a date, like ``12:00:00``; dashes for None."""
+    """Format a Unix timestamp as the local time of day (``12:00:00``), or None as dashes."""
     if ms is None:
         return "--:--:--"
     return datetime.fromtimestamp(ms / 1000, UTC).astimezone().strftime("%H:%M:%S")
 
 
 def format_age(ms: int | None, now: int) -> str:
-    """Return how long ago this was, like ``4.2s ago``. A date in the future counts as now: clocks differ a little."""
+    """Format a timestamp's age: ``4.2s ago``. A negative age, caused by clock skew, is clamped to zero."""
     return "-" if ms is None else f"{format_duration(max(now - ms, 0))} ago"
 
 
 def format_span(start_ms: int | None, end_ms: int | None) -> str:
-    """Return the time between two dates, like ``4.2s``; a dash if one of them is unknown."""
+    """Format the interval between two timestamps (``4.2s``), or a dash if either is unknown."""
     return "-" if start_ms is None or end_ms is None else format_duration(end_ms - start_ms)

@@ -9,12 +9,12 @@ ID_RANGE = r"(?a)([jt]?)(\d{1,18})(?:-([jt]?)(\d{1,18}))?"
 
 
 def is_job(ident: str) -> bool:
-    """Return whether an id is that of a job, and not of a task."""
+    """Return True for a job id and False for a task id."""
     return ident.startswith("j")
 
 
 def parse_id(ident: str) -> int:
-    """Return the number in an id. Tasks and jobs that were submitted later have higher numbers."""
+    """Return an id's sequence number, which increases in submission order."""
     return int(ident[1:])
 
 

@@ -1,4 +1,4 @@
-"""The base class of the values that the SDK takes and returns."""
+"""Base classes for the SDK's immutable models."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from msgspec import Struct, field
 
 @cache
 def _mirror_dataclass(record: type[Struct]) -> Any:
-    """Return a dataclass with the same fields."""
+    """Build a dataclass with the same fields as `record`."""
     return make_dataclass(record.__name__, record.__struct_fields__)
 
 
 class _DataclassAttribute:
-    """An attribute of a record that dataclasses have. It is computed when it is first used."""
+    """Descriptor that lazily delegates an attribute to the record's mirror dataclass."""
 
     def __set_name__(self, _: type, name: str) -> None:
         self._name = name
@@ -27,13 +27,13 @@ class _DataclassAttribute:
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 class Record(Struct, frozen=True):
-    """An immutable value. ``dataclasses.replace`` returns a copy with other values in some fields.
+    """An immutable value. Use ``dataclasses.replace`` to make a modified copy.
 
-    Records are structs of msgspec, which are faster to create and to convert than dataclasses. But the documentation
-    promises that ``dataclasses.replace`` and ``dataclasses.asdict`` work, so they have the attributes that these read.
+    Records are msgspec structs, which are faster to construct and convert than dataclasses. They emulate the dataclass
+    protocol because ``dataclasses.replace`` and ``dataclasses.asdict`` are documented to work on them.
 
-    A module of records does not contain ``from __future__ import annotations``. Otherwise, the types of the fields are
-    strings, and `raftd.wire.proto_mapper` must compile each of them before it can convert the first record.
+    Avoid ``from __future__ import annotations`` in modules that define records: `raftd.wire.proto_mapper` would have to
+    compile every string annotation before converting the first record.
     """
 
     __dataclass_fields__ = _DataclassAttribute()
@@ -41,7 +41,7 @@ class Record(Struct, frozen=True):
 
 
 class ReadResult(Record):
-    """A value with the field `read`, which says how fresh it is. Two answers are equal if only `read` differs."""
+    """A record with freshness metadata in its `read` field, which equality and hashing ignore."""
 
     def _comparison_key(self) -> tuple[object, ...]:
         return tuple([getattr(self, name) for name in self.__struct_fields__ if name != "read"])

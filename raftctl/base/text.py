@@ -1,41 +1,38 @@
-"""Text for people and for programs. Control characters are escaped, so that a name cannot control a terminal."""
+"""Text and JSON formatting. Control characters are escaped to prevent terminal injection."""
 
 import json
 import re
 from typing import Any
 
 _UNSAFE = (
-    "\x7f-\x9f"  # DEL and the C1 controls: 0x9b begins an escape sequence as ESC [ does
+    "\x7f-\x9f"  # DEL and the C1 controls; 0x9b is equivalent to ESC [
     "\u061c\u200b\u200e\u200f\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e0fff"  # invisible characters
-    "\u2028-\u202e"  # line and paragraph separators, and marks that reverse the direction of text
-    "\ud800-\udfff"  # how Python represents bytes of an argument that are not UTF-8
+    "\u2028-\u202e"  # line and paragraph separators, and bidirectional overrides
+    "\ud800-\udfff"  # surrogate escapes for arguments that are not valid UTF-8
 )
 _UNSAFE_IN_TEXT = f"[\x00-\x1f{_UNSAFE}]"
-_UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps itself escapes the characters below \x20
+_UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps already escapes the C0 controls
 
 
 def sanitize(text: str) -> str:
-    r"""Return the text as one line, with control characters escaped as in Python: ``\x1b[2J``, ``\n``, ``\u202e``.
-
-    Idempotent.
-    """
+    r"""Escape control characters, including newlines, in Python notation. Idempotent."""
     return re.sub(_UNSAFE_IN_TEXT, lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
 
 
 def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> str:
-    """Return the value as JSON without control characters. A parser returns exactly the same value."""
+    """Serialize a value as JSON, losslessly escaping all control characters."""
     separators = (",", ":") if compact else None
     text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators)
     return re.sub(_UNSAFE_IN_JSON, lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def pluralize(count: int, noun: str) -> str:
-    """Return a number with its noun: ``1 node``, ``3 nodes``."""
+    """Format a count with its noun: ``1 node``, ``3 nodes``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def format_size(size_bytes: int) -> str:
-    """Return a number of bytes as people read it: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
+    """Format a size in binary units: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
     amount, units = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]
     while amount >= 1024 and len(units) > 1:
         amount /= 1024
@@ -44,5 +41,5 @@ def format_size(size_bytes: int) -> str:
 
 
 def natural_key(name: str) -> tuple[int, str]:
-    """Return the key that sorts the names of nodes: ``n2`` before ``n10``."""
+    """Return a natural sort key for a node name, so that ``n2`` precedes ``n10``."""
     return len(name), name

@@ -1,1 +1,1 @@
-"""What all commands share: options, errors, output, Ctrl-C and completion. Read `root` first, then `running`."""
+"""The CLI framework: options, error reporting, output, Ctrl-C and completion. Start with `root`, then `dispatch`."""

@@ -1,7 +1,7 @@
-"""The entry point of the ``raftctl`` command: signals, standard streams and the exit of the process.
+"""The ``raftctl`` entry point: signal handling, standard streams and process exit.
 
-The import of typer and the commands takes long enough for a user to press Ctrl-C. So ``main`` first makes sure that
-Ctrl-C ends the process without a traceback, and imports them afterwards.
+Importing typer and the commands is slow enough to be interrupted, so ``main`` defers those imports until Ctrl-C can no
+longer cause a traceback.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from io import TextIOWrapper
 
 
 def main() -> None:
-    """Run the command line of this process and exit."""
+    """Run the command in ``sys.argv`` and exit."""
     if sys.argv[1:2] == ["__complete"]:
         from raftctl.cli import completion
 
         completion.main(sys.argv[2:])
     handles_sigint = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if handles_sigint:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process without a traceback
-    # Each import creates many objects, so that Python would search for garbage a hundred times before a command begins.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # terminate without a traceback
+    # Imports allocate enough objects to trigger about a hundred garbage collections at the default threshold.
     gc.set_threshold(100_000)
     from raftctl.cli import dispatch, interrupts
     from raftd.errors import ExitCode
@@ -32,31 +32,30 @@ def main() -> None:
         if handles_sigint:
             interrupts.install()
         code = dispatch.run(sys.argv[1:])
-    except KeyboardInterrupt:  # `dispatch.run` does not catch it during its first and last statements
+    except KeyboardInterrupt:  # raised just outside the try block in `dispatch.run`
         code = ExitCode.INTERRUPTED
     if handles_sigint:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # the command has ended: Ctrl-C just ends the process
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # nothing is left to clean up
         if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
-            # Die from the signal, as other programs do. Otherwise, Ctrl-C would not end a loop in the user's shell. The
-            # shell shows the same exit status.
+            # Re-raise the signal so that Ctrl-C also breaks an enclosing shell loop. The shell reports the same exit
+            # status.
             signal.raise_signal(signal.SIGINT)
     try:
         sys.stdout.flush()
         sys.stderr.flush()
     except OSError:
         if code != ExitCode.INTERRUPTED:
-            sys.exit(code)  # Python reports the error, and exits with code 120
-    # Skip Python's normal exit: it takes up to 0.1 s, and it can crash after Ctrl-C has interrupted an import or a gRPC
-    # call.
+            sys.exit(code)  # Python reports the error and exits with code 120
+    # Skip interpreter shutdown: it takes up to 0.1 s, and can crash if Ctrl-C interrupted an import or an RPC.
     os._exit(code)
 
 
 def _prepare_streams() -> None:
-    """Replace closed standard streams, and let stdout and stderr accept every character."""
+    """Reopen closed standard streams on the null device, and make output tolerate encoding errors."""
     for name in ("stdin", "stdout", "stderr"):
-        if getattr(sys, name) is None:  # closed by the caller: drop the output, and run the command
+        if getattr(sys, name) is None:  # closed by the parent process
             devnull = os.open(os.devnull, os.O_RDWR)
             setattr(sys, name, os.fdopen(devnull, "r" if name == "stdin" else "w", encoding="utf-8"))
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
-            stream.reconfigure(errors="replace")  # print ? if the encoding lacks a character
+            stream.reconfigure(errors="replace")  # print ? for unencodable characters

@@ -1,19 +1,20 @@
-"""`CommandGroup`: how a coroutine becomes a command of ``raftctl``.
+"""Registration of coroutines as ``raftctl`` commands.
 
 ::
 
-    app = Commands()
+    app = CommandGroup()
 
     @app.command()
-    async def info(asked: Invocation, client: AsyncClient, job_id: str) -> None:
-        '''Show how far a job is.'''
+    async def info(options: GlobalOptions, client: AsyncClient, job_id: str) -> None:
+        '''Show a job's progress.'''
         job = await client.job(job_id)
-        output.emit(asked, views.data.dump_job(job), [job.job_id], lambda: views.tasks.render_job(job))
+        output.emit(options, views.data.dump_job(job), [job.job_id], lambda: views.tasks.render_job(job))
 
-``options`` has the global options, and ``client`` is a client of the cluster that they choose. A command that sends no
-request leaves ``client`` out. Typer turns all other parameters into arguments and options, and the docstring into the
-help. A command raises `raftctl.errors.CliError` for a failure that it expects, and ``typer.Exit`` for an exit code.
-An argument ``cluster_name`` has the same effect on ``options`` and ``client`` as the option ``-c``.
+``options`` and a ``client`` for the target cluster are injected; a command that sends no RPCs can omit ``client``.
+Typer turns the remaining parameters into arguments and options, and the docstring into help text. Raise
+`raftctl.errors.CliError` for an expected failure, or ``typer.Exit`` to set the exit code.
+
+An argument named ``cluster_name`` selects the target cluster, like ``-c``.
 """
 
 import inspect
@@ -36,13 +37,13 @@ Command = TypeVar("Command", bound=Callable[..., Coroutine[Any, Any, None]])
 
 
 class CommandGroup:
-    """The commands of one module. With `help`, they are a group, such as ``raftctl job``."""
+    """A module's commands. If `help` is given, they become subcommands of a group such as ``raftctl job``."""
 
     def __init__(self, help: str | None = None) -> None:
         self.typer = typer.Typer(add_completion=False, help=help, no_args_is_help=help is not None)
 
     def command(self, name: str | None = None, **kwargs: Any) -> Callable[[Command], Command]:
-        """Return a decorator that adds a command. The arguments are those of ``typer.Typer.command``."""
+        """Return a decorator that registers a command. Accepts the same arguments as ``typer.Typer.command``."""
 
         def register(command: Command) -> Command:
             self.typer.command(name, **kwargs)(_make_callback(command))
@@ -51,13 +52,13 @@ class CommandGroup:
         return register
 
     def include(self, *groups: "CommandGroup") -> None:
-        """Add the commands of other modules to this group, in this order."""
+        """Append the commands from other groups, in order."""
         for group in groups:
             self.typer.registered_commands += group.typer.registered_commands
 
 
 def _make_callback(command: Command) -> Callable[..., None]:
-    """Return a function that runs the coroutine. Its signature has typer's context instead of `options` and `client`."""
+    """Wrap a command in a synchronous typer callback that injects `options` and `client`."""
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
     del parameters["options"]
     needs_client = parameters.pop("client", None) is not None
@@ -95,13 +96,13 @@ async def _open_client(options: GlobalOptions) -> AsyncIterator[AsyncClient]:
 def _create_client(options: GlobalOptions) -> AsyncClient:
     endpoints = locate(options.target)
     if len(endpoints.addresses) > 1:
-        # Ask the last known leader first, so that a lost first node does not delay each command.
+        # Try the cached leader first, so that an unreachable first node does not delay every command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), note_leader=last.save_leader)
     return AsyncClient(endpoints, timeout_s=options.configured_timeout_s())
 
 
 class _MissingClient:
-    """Raises the reason why there is no client, at its first use. So a command can report a wrong argument first."""
+    """Defers a discovery error until the client is first used, so that usage errors are reported first."""
 
     def __init__(self, error: RaftdError) -> None:
         self._error = error

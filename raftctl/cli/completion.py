@@ -1,8 +1,7 @@
-"""Shell completion: the script for each shell, and the candidates that it asks for when Tab is pressed.
+"""Shell completion scripts and the backend that they call.
 
-The scripts call ``raftctl __complete SHELL WORD LINE``. It prints a candidate on each line, followed by a tab and a
-description, or exits with code FILES if the shell should complete file names. It never prints an error, and ends after
-`TIMEOUT_S` at the latest.
+``raftctl __complete SHELL WORD LINE`` prints one candidate per line, with a tab-separated description, or exits with
+`FILES_EXIT_CODE` to request file name completion. It never prints errors and always exits within `TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ FILES_EXIT_CODE = 3
 TIMEOUT_S = 3.0
 MAX_RECENT_IDS = 30
 RPC_TIMEOUT_S = 1.0
-"""How long to wait for a node that is asked for the newest tasks or jobs."""
+"""The timeout for fetching recent task or job ids."""
 
 _BASH = """\
 _raftctl() {
@@ -78,15 +77,15 @@ complete -c raftctl -f -a '(__raftctl_complete)'
 SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
 
 Candidates = Mapping[str, str]
-"""Words that can complete what the user is typing, each with a description."""
+"""Maps each completion candidate to its description."""
 
 
 Completer: TypeAlias = Callable[[GlobalOptions], Candidates]
-"""Returns the possible values of a parameter, for the cluster that the command line means."""
+"""Returns a parameter's candidates for the target cluster."""
 
 
 class CompleteFiles(Exception):
-    """Raised if the word at the cursor is the name of a file. The shell then completes it itself."""
+    """Raised to fall back to the shell's file name completion."""
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -102,7 +101,7 @@ def main(arguments: Sequence[str]) -> None:
         shell, current_word, line = arguments
         words = split_line(line)
         for value, description in complete(words).items():
-            # bash replaces only the part of the word after the last `=` or `:`, so leave out the rest.
+            # bash replaces only the text after the last `=` or `:`, so strip everything before it.
             entry = f"{value}\t{description}" if description else value
             text = value[len(words[-1]) - len(current_word) :] if shell == "bash" else entry
             sys.stdout.buffer.write(text.encode(errors="replace") + b"\n")
@@ -110,17 +109,17 @@ def main(arguments: Sequence[str]) -> None:
     except CompleteFiles:
         code = FILES_EXIT_CODE
     except Exception:
-        code = 0  # hide errors: they would appear in the middle of the line that the user is typing
-    os._exit(code)  # a normal exit would take time to close the connection
+        code = 0  # an error message would garble the line being edited
+    os._exit(code)  # skip the slow connection shutdown
 
 
 def split_line(line: str) -> list[str]:
-    """Return the words after ``raftctl``; the last one is being typed, and may be empty."""
+    """Split a line into the words after ``raftctl``. The last one is incomplete and may be empty."""
     for quote in ("", "'", '"'):
         try:
             words = shlex.split(line + quote)
             break
-        except ValueError:  # the line ends inside of a quoted word
+        except ValueError:  # unterminated quote
             continue
     else:
         words = line.split()
@@ -131,11 +130,7 @@ def split_line(line: str) -> list[str]:
 
 
 def complete(words: Sequence[str]) -> Candidates:
-    """Return the candidates for the last word.
-
-    Raises:
-        CompleteFiles: the last word is the name of a file.
-    """
+    """Return the candidates for the last word. Raises CompleteFiles if it is a file name."""
     prefix, parser = words[-1], _LineParser(root.get_root())
     for word in words[:-1]:
         parser.feed(word)
@@ -155,15 +150,15 @@ def _filter_prefix(candidates: Candidates, prefix: str) -> Candidates:
 
 @dataclass(slots=True)
 class _LineParser:
-    """The position of the cursor in a command line: what the words before it mean.
+    """An incremental parser that tracks what is expected at the cursor.
 
     Attributes:
-        command: the command or group that the words name.
-        path: name of this command, such as ``node list``.
-        option: the option whose value is at the cursor; None if there is none.
-        after_separator: whether ``--`` was typed, after which there are no options.
-        arguments: how many arguments of the command were typed.
-        asked: the typed options that choose the cluster.
+        command: the innermost command or group so far.
+        path: its full name, such as ``node list``.
+        option: the option that is awaiting a value, if any.
+        after_separator: whether ``--`` has ended option parsing.
+        argument_count: the number of positional arguments so far.
+        options: the target flags so far.
     """
 
     command: Any
@@ -174,7 +169,7 @@ class _LineParser:
     options: GlobalOptions = field(default_factory=GlobalOptions)
 
     def feed(self, word: str) -> None:
-        """Process one word. Call this for each word before the cursor, from left to right."""
+        """Consume the next word before the cursor."""
         if self.option is not None:
             if self.option.name in ("cluster", "address", "join_file"):
                 self.options.set_option(self.option.name, word)
@@ -213,7 +208,7 @@ class _LineParser:
         return self.complete_value()
 
     def complete_value(self) -> Candidates:
-        """Return the values of the option or argument at the cursor."""
+        """Return the candidate values for the option or argument at the cursor."""
         parameter = self.option
         if parameter is None:
             arguments = [param for param in self.command.params if param.param_type_name == "argument"]
@@ -245,7 +240,7 @@ def _first_line(text: str | None) -> str:
     return (text or "").partition("\n")[0].rstrip(".")
 
 
-# --- values -----------------------------------------------------------------------------------------------------------
+# --- completers -------------------------------------------------------------------------------------------------------
 
 
 def _complete_files(_: GlobalOptions) -> Candidates:
@@ -278,7 +273,7 @@ def _complete_ids(options: GlobalOptions) -> Candidates:
 
 
 async def _fetch_recent(options: GlobalOptions, *, jobs: bool) -> Candidates:
-    """Return the newest tasks or jobs that any node knows. If none answers soon, return nothing."""
+    """Fetch recent task or job ids with a stale read. Errors and timeouts yield no candidates."""
     endpoints = locate(options.target)
     unavailable = endpoints.absent()
     running = tuple((name, address) for name, address in endpoints.addresses if name not in unavailable)
@@ -323,8 +318,4 @@ _COMPLETERS: dict[str, Completer] = {
     "output": _make_completer(*OutputFormat),
     "shell": _make_completer(*SCRIPTS),
 }
-"""Functions that return the possible values of parameters.
-
-A key is the name of a parameter, such as ``shell``. It can begin with a command, as in ``cluster up nodes``, and is
-then only valid for that command. Parameters that are not listed have no candidates.
-"""
+"""Completers by parameter name. A key with a command prefix (``cluster up nodes``) applies to that command only."""

@@ -1,4 +1,4 @@
-"""Runs one command line. This is the only place that prints an error and chooses its exit code."""
+"""Command dispatch, and the single place that turns exceptions into error messages and exit codes."""
 
 import re
 import sys
@@ -17,7 +17,7 @@ from raftd.errors import ExitCode, RaftdError
 
 
 def run(argv: Sequence[str]) -> int:
-    """Run one command line, print its errors and return the exit code. Raises nothing."""
+    """Run a command line, report any error and return the exit code. Never raises."""
     if argv and argv[0] == "help":
         argv = [*argv[1:], "--help"]
     options = GlobalOptions(tuple(argv))
@@ -29,17 +29,17 @@ def run(argv: Sequence[str]) -> int:
     finally:
         hint_qualifier.reset(token)
     if code == ExitCode.INTERRUPTED and sys.stderr.isatty():
-        output.print_error("")  # the terminal has printed ^C: let the shell's prompt begin on a new line
+        output.print_error("")  # start the shell prompt on a new line after the echoed ^C
     output.flush_or_discard()
     return code
 
 
 def _invoke_and_report(argv: Sequence[str], options: GlobalOptions) -> int:
-    """Run a command line, print its errors and return the exit code. Raises only KeyboardInterrupt."""
+    """Like `run`, but let KeyboardInterrupt propagate."""
     try:
         code = _invoke(argv, options)
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader of stdout has closed it: `raftctl status | head -1`
+    except BrokenPipeError:  # as in `raftctl status | head -1`
         return ExitCode.ERROR
     except SystemExit as exit_request:
         return exit_request.code if isinstance(exit_request.code, int) else ExitCode.OK
@@ -50,10 +50,9 @@ def _invoke_and_report(argv: Sequence[str], options: GlobalOptions) -> int:
 
 
 def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
-    """Parse the command line and run its command.
+    """Parse the command line and invoke its command.
 
-    Do not use ``command.main`` for this. If stdout is closed, it ends the process without a message. The user
-    would then not learn, for example, that a task was submitted.
+    This bypasses ``command.main``, which exits silently if stdout is closed. That could hide a successful submission.
     """
     command = root.get_root()
     try:
@@ -65,11 +64,11 @@ def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
 
 
 def _report_error(error: Exception, options: GlobalOptions) -> int:
-    """Print an error to stderr briefly, with ``-v`` also its traceback. Return the exit code."""
+    """Print an error to stderr, with a traceback if ``-v`` is set, and return its exit code."""
     if isinstance(error, RaftdError):
         message, hint, code = error.message, error.try_, int(error.exit_code)
     elif (format_message := getattr(error, "format_message", None)) is not None:
-        # An error of typer: the command line is wrong.
+        # A typer usage error.
         message, hint, code = _describe_usage_error(error, format_message(), options)
     elif isinstance(error, OSError):
         message, hint, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
@@ -91,18 +90,18 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
 
 
 _NOT_INTEGER = r"is not a valid int\w*( range)?"
-"""Typer's words for a value that is not a whole number. `_describe_usage_error` replaces them."""
+"""Typer's message for an invalid integer, which `_describe_usage_error` rewords."""
 
 
 _TYPER_OPTION_HINT = r" \(Possible options: .*\)"
-"""Options that typer finds similar. They would contradict a better suggestion."""
+"""Typer's option suggestions, which are removed when they would contradict ours."""
 
 _TYPER_COMMAND_HINT = r"\. Did you mean .*"
-"""Commands that typer finds similar, such as ``config`` for ``cron``. `suggestions` is more careful."""
+"""Typer's command suggestions, which are too loose (``config`` for ``cron``). `suggestions` replaces them."""
 
 
 def _add_rejected_value(message: str, cause: Any) -> str:
-    """Add the refused value to a message of typer 0.29, which leaves the checks of numbers to pydantic."""
+    """Add the rejected value to an error from typer 0.29, which delegates number validation to pydantic."""
     if not hasattr(cause, "errors"):
         return message
     detail = cause.errors()[0]
@@ -119,7 +118,7 @@ def _add_rejected_value(message: str, cause: Any) -> str:
 def _describe_usage_error(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, int]:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftctl"
-    if "\n" in message:  # a group without a command: the message is the group's help
+    if "\n" in message:  # a group was invoked without a subcommand, so the message is its help
         message = f"{path} needs a command"
     message = re.sub(_NOT_INTEGER, "is not a whole number", message[:1].lower() + message[1:].rstrip("."))
     message = _add_rejected_value(message, error.__cause__)

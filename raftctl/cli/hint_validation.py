@@ -1,7 +1,7 @@
-"""Checks that a suggested command line would be accepted if it was typed.
+"""Validation of suggested commands against the real parser.
 
-`format_command` checks a command that a function puts together, and `is_valid` also the commands inside a message, which
-`extract_commands` finds. `dispatch` prints only suggestions that pass.
+Use `format_command` to build a suggestion from an argv, and `extract_commands` with `is_valid` to check an existing
+hint. `dispatch` suppresses hints that do not parse.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from raftd.errors import RaftdError
 _COMMAND_START = r"(?<![\w./-])raftctl (?=\S)"
 _ARGUMENT = r"""\s*((?:'[^']*'|"[^"]*"|[^\s'"`])+)"""
 _TERMINATORS = ",;:)."
-"""A word of a message that ends with one of these is the last word of a command."""
+"""Trailing punctuation that terminates a command embedded in prose."""
 _PLACEHOLDERS = r"(?a)([\w@%+=:./-]*\{\w*\})+[\w@%+=:./-]*"
 _OPERATORS = frozenset({"|", "||", "&&", "&", ">", ">>", "<", "..."})
 
 
 def parse(argv: Sequence[str]) -> Any:
-    """Parse a command line as if it was typed after ``raftctl``, and return typer's context. Runs nothing.
+    """Parse the arguments after ``raftctl`` without running the command, and return typer's context.
 
     Raises:
-        Exception: what ``raftctl`` would report: a `RaftdError`, or an error of typer.
+        Exception: the `RaftdError` or typer error that ``raftctl`` would report.
     """
     command, name, remaining = root.get_root(), "raftctl", list(argv)
     context = None
     options = GlobalOptions(tuple(argv))
     while True:
-        # The parser empties the list that it gets.
+        # Pass a copy, because the parser consumes the list.
         context = command.make_context(name, list(remaining), parent=context, obj=options)
         if not hasattr(command, "get_command"):
             return context
@@ -48,16 +48,16 @@ def parse(argv: Sequence[str]) -> Any:
 
 
 def is_valid(argv: Sequence[str]) -> bool:
-    """Return whether ``raftctl`` accepts a command line. Only the parser is asked, not the cluster."""
+    """Return whether a command line parses. This does not contact the cluster."""
     try:
-        with contextlib.redirect_stdout(io.StringIO()):  # the parser prints the text of --help
+        with contextlib.redirect_stdout(io.StringIO()):  # --help prints during parsing
             parse(argv)
     except typer.Exit:  # after --help or --version
         return True
     except RaftdError:
         return False
     except Exception as error:
-        # All errors of typer have this method. It does not export their class.
+        # Typer does not export its error class, so rely on duck typing.
         if not hasattr(error, "format_message"):
             raise
         return False
@@ -65,19 +65,19 @@ def is_valid(argv: Sequence[str]) -> bool:
 
 
 def format_command(argv: Sequence[str]) -> str:
-    """Return the command line with these words after ``raftctl``; empty if ``raftctl`` would not accept it."""
+    """Format `argv` as a shell-quoted ``raftctl`` command, or return an empty string if it does not parse."""
     return " ".join(map(_quote, ("raftctl", *argv))) if is_valid(argv) else ""
 
 
 def _quote(arg: str) -> str:
-    """Return a word as it is typed in a shell. Braces need no quotes if a single name or nothing is between them."""
+    """Shell-quote an argument. The placeholders ``{}`` and ``{name}`` are safe without quotes."""
     return arg if re.fullmatch(_PLACEHOLDERS, arg) else shlex.quote(arg)
 
 
 def extract_commands(text: str) -> Iterator[list[str]]:
-    """Yield the words of each ``raftctl`` command in a message, without ``raftctl`` itself.
+    """Yield the arguments of each ``raftctl`` command in a message.
 
-    A command ends at a comma, colon, semicolon, full stop, closing parenthesis or backtick, and at the end of the text.
+    A command extends to the next terminator, backtick or shell operator.
     """
     pattern = re.compile(_ARGUMENT)
     for start in re.finditer(_COMMAND_START, text):
@@ -87,7 +87,7 @@ def extract_commands(text: str) -> Iterator[list[str]]:
             position = match.end()
             argv.append(
                 match[1].rstrip(_TERMINATORS) or match[1][:-1]
-            )  # `--project .,` ends with the word `.`
+            )  # in `--project .,` the dot is an argument
             if match[1][-1] in _TERMINATORS:
                 break
         yield shlex.split(" ".join(argv))

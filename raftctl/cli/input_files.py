@@ -1,4 +1,4 @@
-"""Reading the files that a command line names."""
+"""Interruptible, size-limited reads of input files and stdin."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from raftctl.errors import CliError, UsageError, attach_filename
 from raftd.errors import ExitCode
 
 MAX_STREAM_BYTES = 64 * 1024 * 1024
-"""The limit for pipes and devices: ``/dev/zero`` has no end, and would fill the memory."""
+"""The size limit for pipes and devices, so that an endless one such as ``/dev/zero`` cannot exhaust memory."""
 
 MIN_FREE_BYTES = 1 << 30
-"""Copies of streams leave this much of the disk for other programs."""
+"""The disk space to leave free when spooling a stream."""
 
 _CHUNK_BYTES = 1024 * 1024
 
 
 def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
-    """Return the contents of a file or a pipe.
+    """Read a regular file, pipe or device.
 
     Raises:
-        UsageError: a regular file has more than `max_bytes`, or another one more than `MAX_STREAM_BYTES`.
-        CliError: it is not a regular file, and has not ended within `timeout_s`.
-        OSError: it cannot be read; the error names the file.
+        UsageError: a regular file exceeds `max_bytes`, or a stream exceeds `MAX_STREAM_BYTES`.
+        CliError: a stream did not reach EOF within `timeout_s`.
+        OSError: the read failed. The error includes the file name.
     """
     with attach_filename(path), interrupts.interruptible():  # opening a named pipe blocks
         if path.is_file():
@@ -40,17 +40,17 @@ def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | No
 
 
 def read_stdin(timeout_s: float | None = None) -> bytes:
-    """Return the contents of standard input. Raises the same errors as `read_file`."""
+    """Read stdin to EOF. Raises like `read_file`."""
     return _read_bounded(sys.stdin.buffer, "standard input", timeout_s)
 
 
 def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
-    """Yield the contents of a stream until its end. Nothing may have been read from it before.
+    """Yield chunks from a previously unread stream until EOF.
 
     Raises:
-        CliError: it is a pipe, a socket or a terminal, and has not ended within `timeout_s`.
+        CliError: a pipe, socket or terminal did not reach EOF within `timeout_s`.
     """
-    # Without Python's buffer, which cannot tell the end of a non-blocking pipe from a pause of its writer.
+    # Bypass buffering, which cannot distinguish EOF from an empty non-blocking pipe.
     file = getattr(stream, "raw", stream)
     started_s = time.monotonic()
     while True:
@@ -64,7 +64,7 @@ def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[by
                         ExitCode.WAIT_TIMED_OUT,
                     )
             chunk = file.read(_CHUNK_BYTES)
-            if chunk is None and timeout_s is None:  # another program has made the pipe non-blocking
+            if chunk is None and timeout_s is None:  # another process set O_NONBLOCK on the pipe
                 select.select([file], [], [])
         if chunk == b"":
             return
@@ -73,7 +73,7 @@ def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[by
 
 
 def read_prefix(chunks: Iterator[bytes], size_bytes: int) -> bytes:
-    """Join pieces until there are more than `size_bytes` bytes, or until their end."""
+    """Concatenate chunks until the total exceeds `size_bytes` or the iterator is exhausted."""
     data = bytearray()
     while len(data) <= size_bytes and (chunk := next(chunks, b"")):
         data += chunk

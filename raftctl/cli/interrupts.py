@@ -1,7 +1,7 @@
-"""How the ``raftctl`` command receives Ctrl-C.
+"""SIGINT handling for the CLI. Programs that use the SDK keep their own handler.
 
-Python raises KeyboardInterrupt in whatever code is running, and some libraries crash then. This module avoids the
-known cases; docs/internals/decisions/commands.md lists them. A program that uses the SDK keeps its own handler.
+Python raises KeyboardInterrupt at arbitrary points, which crashes some libraries. This module works around the known
+cases, listed in docs/internals/decisions/commands.md.
 """
 
 from __future__ import annotations
@@ -16,16 +16,13 @@ from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
 DEBOUNCE_S = 0.05
-"""Signals within this time count as one Ctrl-C.
-
-If a wrapper script has started the command, the terminal sends the signal to both, and the script may pass it on.
-"""
+"""Signals within this interval count as one Ctrl-C, because a wrapper script may forward a duplicate."""
 
 
 class _DebouncedHandler:
-    """A handler of SIGINT that calls `react` once for each Ctrl-C."""
+    """A SIGINT handler that invokes `callback` once per Ctrl-C."""
 
-    _pressed_at_s = -math.inf  # shared, because the handler can be replaced between two signals
+    _pressed_at_s = -math.inf  # class-level, because the handler may change between duplicate signals
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -38,15 +35,15 @@ class _DebouncedHandler:
 
 
 def install() -> None:
-    """Let Ctrl-C raise KeyboardInterrupt from now on. If a module is being imported, raise it after the import."""
+    """Make Ctrl-C raise KeyboardInterrupt, deferred until any import in progress completes."""
     signal.signal(signal.SIGINT, _DebouncedHandler(_raise_after_import))
 
 
 @contextmanager
 def handle_with(callback: Callable[[], None]) -> Iterator[None]:
-    """Call `callback` for each Ctrl-C in this block, instead of raising KeyboardInterrupt.
+    """Handle Ctrl-C with `callback` inside the block. The callback can run between any two statements.
 
-    Do nothing if the signal is ignored, or if this is not the main thread. `callback` can run between any two statements.
+    This has no effect if SIGINT is ignored, or outside the main thread.
     """
     previous = signal.getsignal(signal.SIGINT)
     if not callable(previous) or threading.current_thread() is not threading.main_thread():
@@ -60,17 +57,17 @@ def handle_with(callback: Callable[[], None]) -> Iterator[None]:
 
 
 def interruptible() -> AbstractContextManager[None]:
-    """Let Ctrl-C raise KeyboardInterrupt in this block, also in a coroutine.
+    """Make Ctrl-C raise KeyboardInterrupt inside the block, even in a coroutine.
 
-    Use it around code that blocks the event loop, such as reading stdin. Cancelling the coroutine would not end it.
+    Use this around calls that block the event loop, such as reading stdin, which cancellation cannot interrupt.
     """
     return handle_with(_raise_after_import)
 
 
 def _raise_after_import() -> None:
-    """Raise KeyboardInterrupt now, or when the current import has ended. A second call during this import raises."""
+    """Raise KeyboardInterrupt once no import is in progress. A second call raises immediately."""
     import_frame = _find_import_frame()
-    # This is also true under a profiler, whose function must not be replaced.
+    # Also true under a profiler, whose hook must not be replaced.
     is_deferred = sys.getprofile() is not None
     if import_frame is None or is_deferred:
         raise KeyboardInterrupt
@@ -79,12 +76,12 @@ def _raise_after_import() -> None:
         if frame is import_frame and event == "return":
             raise KeyboardInterrupt
 
-    # Python calls this function whenever a function begins or ends, and removes it when it raises an exception.
+    # Python invokes the hook on every call and return, and uninstalls it when it raises.
     sys.setprofile(raise_on_return)
 
 
 def _find_import_frame() -> FrameType | None:
-    """Return the frame with which the current ``import`` statement has begun; None if nothing is being imported."""
+    """Return the outermost importlib frame, or None if no import is in progress."""
     outermost: FrameType | None = None
     frame: FrameType | None = sys._getframe()  # noqa: SLF001  # documented API
     while frame is not None:

@@ -1,7 +1,4 @@
-"""The global options of ``raftctl``, and which cluster they choose. They can stand before or after the command.
-
-`GlobalOptions` contains the values from one command line. ``raftctl.cli.root`` adds the options to every command.
-"""
+"""Global options, which `raftctl.cli.root` adds to every command. They may precede or follow the command name."""
 
 import os
 from enum import StrEnum
@@ -20,11 +17,11 @@ from raftctl.errors import UsageError
 from raftd.base.cli_options import build_options
 from raftd.errors import ExitCode
 
-_FILE_OUTPUT_COMMANDS = frozenset({"render", "result"})  # commands whose -o may also be a file to write
+_FILE_OUTPUT_COMMANDS = frozenset({"render", "result"})  # their -o also accepts a file name
 
 
 class OutputFormat(StrEnum):
-    """The values of ``-o``. ``table`` and ``wide`` are for people, the others for programs."""
+    """The ``-o`` formats. All but ``table`` and ``wide`` are machine-readable."""
 
     TABLE = "table"
     WIDE = "wide"
@@ -34,18 +31,15 @@ class OutputFormat(StrEnum):
 
 
 class GlobalOptions(Struct):
-    """The global options of one command line. Those that are None were not given.
+    """The parsed global options. Unspecified values are None.
 
     Attributes:
-        words: the command line after ``raftctl``, as it was typed.
-        cluster: the value of ``-c``, or the argument NAME of the commands for clusters.
-        address_option: the value of ``--address``, then `JOIN_FILE` and that of ``--join-file``. Commands use
-            `address`.
-        format: how the command prints its results.
-        has_format: whether an option has set ``format``. If not, the user's configuration decides.
-        output_file: the file that ``-o`` named, for commands that write one.
-        explicit_timeout_s: the value of ``--timeout``. Commands that wait for tasks have no other limit.
-        failure_code: the exit code of this command for all errors; None means that each error has its own.
+        argv: the original arguments after ``raftctl``.
+        target: ``-c`` (or a cluster command's NAME argument), ``--address`` and ``--join-file``.
+        has_format: whether ``-o`` set `format`, overriding the user's configuration.
+        output_file: the file passed to ``-o``, for commands that write one.
+        explicit_timeout_s: ``--timeout``. Without it, commands wait for tasks indefinitely.
+        failure_code: if set, overrides the exit code of every error.
     """
 
     argv: tuple[str, ...] = ()
@@ -59,16 +53,14 @@ class GlobalOptions(Struct):
     failure_code: ExitCode | None = None
 
     def set_option(self, name: str, value: Any) -> None:
-        """Store the value of the global option with this name, such as ``join_file``. Raises UsageError."""
+        """Set an option by parameter name, such as ``join_file``. Raises UsageError for an invalid value."""
         if name == "timeout":
             self.explicit_timeout_s = parse_duration_ms(value) / 1000
         elif name == "output":
             for arg in value:
                 if arg in set(OutputFormat):
                     self.format, self.has_format = OutputFormat(arg), True
-                elif (
-                    arg == "yaml"
-                ):  # an earlier format; `result -o yaml` must not write a file with this name
+                elif arg == "yaml":  # a removed format, not a file name
                     raise UsageError("-o yaml was removed", "-o json, which every YAML parser reads")
                 else:
                     self.output_file = Path(arg)
@@ -83,16 +75,16 @@ class GlobalOptions(Struct):
 
     @property
     def for_scripts(self) -> bool:
-        """Whether stdout must contain only data for a program."""
+        """Whether stdout is reserved for machine-readable output."""
         return self.format in (OutputFormat.JSON, OutputFormat.NAME, OutputFormat.CSV)
 
     def timeout_s(self, default_s: float | None = None) -> float:
-        """Return the first of these that is set, in seconds: ``--timeout``, `default_s`, the user's default, 10 s."""
+        """Return the timeout. In order of precedence: ``--timeout``, `default_s`, the user's setting, 10 s."""
         configured_s = self.configured_timeout_s(default_s)
         return DEFAULT_TIMEOUT_S if configured_s is None else configured_s
 
     def configured_timeout_s(self, default_s: float | None = None) -> float | None:
-        """Return the same as `timeout_s`, but None instead of 10 s: then the client of the cluster chooses."""
+        """Like `timeout_s`, but fall back to None so that the client applies the cluster's default."""
         if self.explicit_timeout_s is not None:
             return self.explicit_timeout_s
         if default_s is not None:
@@ -101,11 +93,7 @@ class GlobalOptions(Struct):
         return None if setting is None else parse_duration_ms(setting.value) / 1000
 
     def cluster_name(self) -> str:
-        """Return the name of the local cluster that this command line means.
-
-        Raises:
-            UsageError: it means the nodes at certain addresses.
-        """
+        """Return the target cluster's name. Raises UsageError unless the target is a local cluster."""
         if self.target.is_local:
             return resolve_cluster(self.target.cluster)
         if self.target != Target():
@@ -124,18 +112,18 @@ class GlobalOptions(Struct):
         )
 
     def for_cluster(self, name: str) -> "GlobalOptions":
-        """Return the same options for another local cluster."""
+        """Return a copy that targets another local cluster."""
         return replace(self, target=replace(self.target, cluster=name))
 
 
 def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOptions:
-    """Return the global options of this command line.
+    """Validate the parsed global options and apply the user's defaults.
 
     Args:
-        cluster: the name of the cluster, if it is an argument of the command. It has the same effect as ``-c``.
+        cluster: the command's NAME argument, which overrides ``-c``.
 
     Raises:
-        UsageError: ``-o`` names a file but this command writes none, or an option is empty.
+        UsageError: an option is empty, or this command does not support the ``-o`` value.
     """
     options = _get_options(ctx)
     if cluster is not None:
@@ -152,14 +140,14 @@ def resolve_options(ctx: typer.Context, cluster: str | None = None) -> GlobalOpt
         raise UsageError("only task list has -o csv", "-o json")
     if options.output_file is not None and ctx.info_name not in _FILE_OUTPUT_COMMANDS:
         hint = "-o table, wide, json or name"
-        if ctx.info_name in ("run", "submit"):  # Slurm has this option for the output of the program
+        if ctx.info_name in ("run", "submit"):  # in Slurm, -o redirects the program's output
             hint = "raftctl run --stdout FILE PROGRAM, to write the output of a program to a file"
         raise UsageError(f"-o {options.output_file} is not an output format", hint)
     return options
 
 
 def _reject_empty_options(ctx: typer.Context) -> None:
-    """Raise UsageError if an option of this command is empty. Global options are checked in `_store_option`."""
+    """Apply `_reject_empty` to the command's own options. `_store_option` covers the global ones."""
     for parameter in ctx.command.params:
         name = parameter.name or ""
         source = ctx.get_parameter_source(name)
@@ -168,9 +156,9 @@ def _reject_empty_options(ctx: typer.Context) -> None:
 
 
 def _reject_empty(option: str, value: Any) -> None:
-    """Raise UsageError if a value of an option is empty.
+    """Raise UsageError for an empty option value.
 
-    An empty value usually comes from a shell variable that is not set: ``--job "$JOB"`` must not select every job.
+    The usual cause is an unset shell variable, and ``--job "$JOB"`` must not select every job.
     """
     if value == "" or (isinstance(value, list | tuple) and "" in value):
         raise UsageError(f"{option} is empty", f"leave out {option}, or give it a value")
@@ -182,13 +170,13 @@ def _get_options(ctx: typer.Context) -> GlobalOptions:
     return options
 
 
-# --- the options -----------------------------------------------------------------------------------------------------
+# --- declarations -----------------------------------------------------------------------------------------------------
 
 
 def _store_option(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
-    """Store the value of a global option in the `GlobalOptions`.
+    """Typer callback that stores a global option in `GlobalOptions`.
 
-    Typer calls this for the options before the command, and again for those after it. A missing option changes nothing.
+    It runs both before and after the command name, so an omitted option must not overwrite an earlier value.
     """
     _reject_empty(param.opts[0], value)
     if value:
@@ -199,7 +187,7 @@ def _store_option(ctx: typer.Context, param: typer.CallbackParam, value: Any) ->
 def _declare_option(
     *names: str, help: str, metavar: str | None = None, multiple: bool = False
 ) -> tuple[Any, Any]:
-    """Return the type and the declaration of a global option. Without `metavar`, it takes no value."""
+    """Return a global option's type and typer declaration. Without `metavar`, it is a boolean flag."""
     annotation = bool if metavar is None else list[str] if multiple else str
     default = False if metavar is None else None
     return annotation, typer.Option(
@@ -208,7 +196,7 @@ def _declare_option(
 
 
 def build_global_parameters() -> list[Any]:
-    """Return new parameters to add to a command. Their values go to `GlobalOptions`, not to the command's function."""
+    """Build fresh parameters for the global options. They populate `GlobalOptions`, not the command's arguments."""
     formats = "table, wide, json or name; for task list also csv."
     declarations = {
         "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),

@@ -1,13 +1,13 @@
-"""Words that people know from Slurm, docker, kubectl, HyperQueue and GNU parallel, and an example for each.
+"""``raftctl`` equivalents of common Slurm, Docker, kubectl, HyperQueue and GNU parallel commands.
 
-The examples are fixed, and have placeholders in capitals. They contain nothing of what was typed: the options of other
-tools mean other things, so a translated command would look right and do something else.
+The equivalents are static examples with upper-case placeholders. The user's arguments are never carried over: option
+semantics differ between tools, so a translated command could look right but behave differently.
 """
 
 from collections.abc import Sequence
 
 _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
-"""Names of tools that people leave in front of a command: ``raftctl docker ps``."""
+"""Tool names to skip at the start of a command, as in ``raftctl docker ps``."""
 
 _EQUIVALENTS = {
     "exec, salloc, time, run -i, run -it, run --rm, run --pty": "raftctl run PROGRAM",
@@ -43,12 +43,12 @@ _EQUIVALENTS = {
     "crontab -l, get cronjobs": "raftctl task list --state scheduled",
     "at": "raftctl run -d --delay 2h PROGRAM",
 }
-"""The first words of a command line, or a command and an option that it does not have. Commas separate them."""
+"""Each key is a comma-separated list of command prefixes, or of commands with an unsupported option."""
 
 _BY_PREFIX = {prefix: example for row, example in _EQUIVALENTS.items() for prefix in row.split(", ")}
 
 
 def find_equivalent(argv: Sequence[str]) -> str:
-    """Return the example for the longest beginning of these words that is in the table; empty if there is none."""
+    """Return the equivalent for the longest matching prefix of `argv`, or an empty string."""
     args = argv[1:] if argv and argv[0] in _TOOLS else argv
     return next(filter(None, (_BY_PREFIX.get(" ".join(args[:length])) for length in (3, 2, 1))), "")

@@ -1,11 +1,10 @@
-"""Everything that ``raftctl`` prints: answers go to stdout, messages to stderr.
+"""All terminal output: results go to stdout and diagnostics to stderr.
 
-A command passes its answer to `emit` in three forms: as data, as a list of names, and as a function that returns text
-or tables for people. `emit` prints the form that ``-o`` selects. The functions are in ``raftctl.views``. rich is
-imported only when a table is printed.
+A command passes its result to `emit` as JSON data, a list of names and a renderer from ``raftctl.views``, and ``-o``
+selects which one is printed. rich is imported lazily.
 
-No other module writes text to stdout or stderr (``tests/project/test_tidy.py`` checks this). Control characters are replaced
-here, so that the name of a task cannot control the terminal of the person who lists it.
+A test enforces that no other module writes text to stdout or stderr. Escaping control characters here therefore
+prevents terminal injection through untrusted strings such as task names.
 """
 
 from __future__ import annotations
@@ -30,9 +29,7 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 
-UNLIMITED_WIDTH = (
-    10_000  # the line width if stdout is a file or a pipe, in columns: so large that no text is cut
-)
+UNLIMITED_WIDTH = 10_000  # columns; avoids truncation when stdout is a file or pipe
 
 
 def emit(
@@ -43,17 +40,17 @@ def emit(
     *,
     brief: Callable[[], RenderableType | str] | None = None,
 ) -> None:
-    """Print the answer of a command in the format that ``-o`` selects.
+    """Print a command's result in the format selected by ``-o``.
 
     Args:
-        value: the answer as data, for JSON.
-        names: the names or ids in the answer, for ``-o name`` and ``-q``.
-        draw: returns the answer for people.
-        brief: returns the answer for ``-q``, if names are not enough.
+        value: the JSON-serializable result.
+        names: the names or ids for ``-o name`` and ``-q``.
+        render: builds the human-readable form.
+        brief: builds the ``-q`` form, if names are not enough.
 
     Raises:
-        CliError: the answer could not be written to stdout. If `render` returns text, the error contains this text. So
-            the user learns, for example, that t3 was submitted, and does not submit it again.
+        CliError: writing to stdout failed. The error quotes a plain-text result, so that the user does not, for
+            example, resubmit a task that was accepted.
     """
     _progress_line.remove()
     try:
@@ -76,7 +73,7 @@ def emit(
 
 
 def unwrap_single(values: list[Any]) -> Any:
-    """Return the list, or its only value. So ``-o json`` prints one task as an object, and several as a list."""
+    """Unwrap a single-element list, so that ``-o json`` prints an object for one task and an array for several."""
     return values[0] if len(values) == 1 else values
 
 
@@ -88,7 +85,7 @@ def _show_renderable(renderable: RenderableType | str) -> None:
 
 
 def require_streamable(options: GlobalOptions) -> None:
-    """Raise UsageError if the format cannot be printed line by line."""
+    """Raise UsageError if the output format does not support streaming."""
     if options.format is OutputFormat.NAME:
         raise UsageError(
             f"-o {options.format} cannot be used with a command that prints continuously", "-o json"
@@ -96,45 +93,45 @@ def require_streamable(options: GlobalOptions) -> None:
 
 
 def write_json_line(value: Any) -> None:
-    """Print one value as a line of JSON, without buffering."""
+    """Write one JSON Lines record and flush it."""
     write_data(to_json(value, compact=True) + "\n")
     sys.stdout.flush()
 
 
 def write_data(text: str) -> None:
-    """Write text for programs to stdout unchanged: JSON or names."""
+    """Write machine-readable text to stdout verbatim."""
     sys.stdout.write(text)
 
 
 def show(text: str) -> None:
-    """Print text for people to stdout."""
+    """Print human-readable text to stdout."""
     _progress_line.remove()
     typer.echo(_sanitize_lines(text))
 
 
 def show_log(text: str) -> None:
-    """Print a part of a log file to stdout: it may begin and end in the middle of a line."""
+    """Print a log fragment to stdout. It need not be aligned to line boundaries."""
     _progress_line.remove()
     typer.echo(_sanitize_lines(text), nl=False)
 
 
 def write_output(data: bytes, *, stderr: bool = False) -> None:
-    """Write output of a task unchanged to stdout or stderr."""
+    """Write raw task output to stdout or stderr."""
     _progress_line.remove()
     stream = sys.stderr if stderr else sys.stdout
     stream.flush()
     file = getattr(stream.buffer, "raw", stream.buffer)
     remaining = memoryview(data)
-    # Write without Python's buffer. It has a lock, and if this thread waits for a slow reader, raftctl could not end.
+    # Bypass the buffer: holding its lock while blocked on a slow reader would prevent raftctl from exiting.
     while remaining:
         written = file.write(remaining)
-        if written is None:  # another program has made stdout non-blocking, and the pipe is full
+        if written is None:  # the pipe is full, and another process set O_NONBLOCK on it
             select.select([], [file], [])
         remaining = remaining[written or 0 :]
 
 
 def notify(options: GlobalOptions, text: str) -> None:
-    """Print a message to stderr, unless ``-q`` was given. Adds ``-c NAME`` to suggested commands if necessary."""
+    """Print a message to stderr unless ``-q`` is set."""
     if not options.quiet:
         print_error(text)
 
@@ -145,9 +142,9 @@ def suggest(options: GlobalOptions, hint: str) -> None:
 
 
 def print_error(text: str, *, title: str = "") -> None:
-    """Print a part of an error message to stderr, also with ``-q``; a title is red if there are colours.
+    """Print to stderr regardless of ``-q``, with `title` in red if colour is enabled.
 
-    If stderr cannot be written (a full disk), the command continues without the message.
+    Write errors, such as a full disk, are ignored so that the command can continue.
     """
     _progress_line.remove()
     if title:
@@ -160,12 +157,12 @@ def print_error(text: str, *, title: str = "") -> None:
 
 
 def _sanitize_lines(text: str) -> str:
-    """Return the text with all control characters escaped, except line breaks."""
+    """Escape all control characters except newlines."""
     return "\n".join(map(sanitize, text.split("\n")))
 
 
 def flush_or_discard() -> None:
-    """Discard output that could not be written. Otherwise Python would try again at exit, and print an error."""
+    """Flush both streams, discarding unwritable output so that Python does not retry and complain at exit."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -183,17 +180,16 @@ def _discard(stream: TextIO) -> None:
 
 
 class _ProgressLine:
-    """The terminal line that shows the progress of a command; it is redrawn in place.
+    """A transient progress line that is redrawn in place.
 
-    All functions that print remove this line first. Otherwise their text would begin in the middle of the line, and the
-    next redraw would erase it.
+    Remove it before printing anything else, or that text would start mid-line and be erased by the next refresh.
     """
 
     def __init__(self) -> None:
         self._live: Live | None = None
 
     def show(self, renderable: RenderableType) -> None:
-        """Replace the content of the line; draw the line if it is not there."""
+        """Update the line, creating it if necessary."""
         if self._live is not None:
             self._live.update(renderable)
             return
@@ -204,27 +200,27 @@ class _ProgressLine:
             console=make_console(stderr=True),
             refresh_per_second=_REFRESHES_PER_S,
             transient=True,
-            redirect_stdout=False,  # not needed, because all functions that print remove this line first
+            redirect_stdout=False,  # unnecessary, because the line is removed before printing
             redirect_stderr=False,
         )
         self._live.start()
 
     def remove(self) -> None:
-        """Erase the line and leave the cursor where it began."""
+        """Erase the line and restore the cursor."""
         live, self._live = self._live, None
         if live is not None:
             live.stop()
 
 
 _REFRESHES_PER_S = 12.5
-"""How often per second the progress line is redrawn: enough for a spinner."""
+"""Fast enough to animate a spinner."""
 
 _progress_line = _ProgressLine()
 
 
 @contextlib.contextmanager
 def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
-    """Yield a function that shows progress: with a spinner on a terminal, as lines with ``-v``, else not at all."""
+    """Yield a progress callback. It drives a spinner on a terminal, and otherwise prints lines only with ``-v``."""
     with live_line(options) as render:
         if render is not None:
             from rich.spinner import Spinner
@@ -251,7 +247,7 @@ def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
 
 @contextlib.contextmanager
 def live_line(options: GlobalOptions) -> Iterator[Callable[[RenderableType], None] | None]:
-    """Yield a function that shows something in a line that is redrawn in place; None if stderr is not a terminal."""
+    """Yield a callback that updates the progress line, or None with ``-q`` or a non-interactive stderr."""
     if options.quiet or not sys.stderr.isatty() or os.environ.get("TERM", "") == "dumb":
         yield None
         return
@@ -262,7 +258,7 @@ def live_line(options: GlobalOptions) -> Iterator[Callable[[RenderableType], Non
 
 
 def make_console(*, stderr: bool = False) -> Console:
-    """Return the rich console for stdout (or stderr). Its width is that of the terminal, or COLUMNS, or unlimited."""
+    """Create a rich console. Its width is the terminal's or, if redirected, COLUMNS or unlimited."""
     from raftctl.views.style import SafeConsole
 
     stream = sys.stderr if stderr else sys.stdout
@@ -270,7 +266,7 @@ def make_console(*, stderr: bool = False) -> Console:
 
 
 def stdout_width() -> int:
-    """Return how many columns a line on stdout can have."""
+    """Return the width of stdout in columns."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else _pipe_width()
 
 
@@ -280,5 +276,5 @@ def _pipe_width() -> int:
 
 
 def is_interactive() -> bool:
-    """Whether stdout is a terminal that can be redrawn."""
+    """Return whether stdout is a terminal that supports cursor movement."""
     return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"

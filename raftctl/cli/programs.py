@@ -1,4 +1,4 @@
-"""Recognizes programs in a command line, so that an error can suggest ``raftctl run``."""
+"""Heuristics that detect a program invocation in a command line, so that errors can suggest ``raftctl run``."""
 
 import contextlib
 import os
@@ -9,47 +9,45 @@ from collections.abc import Sequence
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 _SHELL_SYNTAX = re.compile(r"[|&;<>$`*?~\n]|^\w+=")
-"""Finds text that only a shell understands, such as a pipe."""
+"""Matches syntax that requires a shell, such as a pipe."""
 
 
 def is_assignment(arg: str) -> bool:
-    """Return whether a shell would set a variable, as in ``SEED=1 python train.py``."""
+    """Return whether `arg` is a shell variable assignment, as in ``SEED=1 python train.py``."""
     return _ASSIGNMENT.match(arg) is not None
 
 
 def looks_unsplit(arg: str) -> bool:
-    """Return whether one argument contains blanks, and is not the name of a file."""
+    """Return whether `arg` contains whitespace but is not an existing path."""
     return any(map(str.isspace, arg)) and not os.path.exists(arg)
 
 
 def is_command_line(arg: str) -> bool:
-    """Return whether a word is a program with its arguments, because the user has put all of it into quotes."""
+    """Return whether `arg` is an entire command line that was quoted as one argument."""
     return looks_unsplit(arg) and bool(guess_argv([arg]))
 
 
 def is_script(kind: str, *args: str) -> bool:
-    """Return whether a task of the kind ``python`` would get a script. This kind only calls functions."""
+    """Return whether a script is being passed to the ``python`` kind, which only calls functions."""
     return kind == "python" and any(arg.endswith(".py") for arg in args[args[:1] == ("--",) :][:1])
 
 
 def guess_argv(argv: Sequence[str]) -> list[str]:
-    """Return what to type after ``raftctl run``: ``python train.py`` for ``train.py``, or for both in quotes.
+    """Guess the intended arguments for ``raftctl run``, or return an empty list if no local program matches.
 
-    Return an empty list if this machine has no such program.
+    For example, both ``train.py`` and the quoted ``'python train.py'`` become ``python train.py``.
     """
     program, *arguments = argv or [""]
     if any(map(str.isspace, program)) and not os.path.isfile(program):
         if _SHELL_SYNTAX.search(program):
-            return [
-                " ".join((program, *map(shlex.quote, arguments)))
-            ]  # `run` passes one such word to a shell
+            return [" ".join((program, *map(shlex.quote, arguments)))]  # `run` passes this to a shell
         try:
             tokens = shlex.split(program)
-        except ValueError:  # a quote is missing
+        except ValueError:  # unterminated quote
             return []
         return (
             [] if tokens == [program] else guess_argv([*tokens, *arguments])
-        )  # a no-break space does not split
+        )  # shlex ignores no-break spaces
     if program.endswith(".py"):
         return ["python", program, *arguments]
     if program and shutil.which(program):
@@ -62,7 +60,7 @@ def guess_argv(argv: Sequence[str]) -> list[str]:
 
 
 def _has_bash_shebang(path: str) -> bool:
-    """Return whether the first line of a script names bash. False if it cannot be read."""
+    """Return whether a script is readable and has a bash shebang."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path):  # opening a named pipe would block
             with open(path, "rb") as script:

@@ -1,7 +1,6 @@
-"""The table of all commands, and the root command that typer parses.
+"""The command registry and the root typer command.
 
-The module of a command is imported only when the command is used. It contains ``app = Commands()``
-(`raftctl.cli.command_group`).
+Command modules are imported lazily. Each defines ``app = CommandGroup()`` (see `raftctl.cli.command_group`).
 """
 
 import importlib
@@ -20,12 +19,12 @@ from raftctl.cli.options import build_global_parameters
 
 
 class CommandEntry(NamedTuple):
-    """A command or group that can follow ``raftctl``.
+    """A top-level command or group.
 
     Attributes:
-        module: its module in ``raftctl.commands``.
-        help: its line in ``raftctl --help``, and in completions.
-        command: its name in that module, if the module has several commands: ``kill`` is ``node kill``.
+        module: the defining module, relative to ``raftctl.commands``.
+        help: the summary for ``raftctl --help`` and shell completion.
+        command: the subcommand to expose, if the module defines several. For example, ``kill`` is ``node kill``.
     """
 
     module: str
@@ -60,7 +59,7 @@ _HELP_SECTIONS = {
         "heal": CommandEntry("node.chaos", "Remove all cuts between nodes", "heal"),
     },
 }
-"""The commands that have a line in ``raftctl --help``, by section. The help must fit into 40 lines."""
+"""Commands that ``raftctl --help`` lists with a summary. The help must fit in 40 lines."""
 
 _OTHER_COMMANDS = {
     "backup": CommandEntry("backup", "Write all tasks, inputs and results to a file"),
@@ -81,7 +80,7 @@ _OTHER_COMMANDS = {
     "settings": CommandEntry("settings", "Show or change limits, retention and leases"),
     "version": CommandEntry("version", "Show the versions of raftctl and of the nodes"),
 }
-"""The commands of which ``raftctl --help`` shows only the names."""
+"""Commands that ``raftctl --help`` lists by name only."""
 
 COMMANDS = {
     name: entry for section in (*_HELP_SECTIONS.values(), _OTHER_COMMANDS) for name, entry in section.items()
@@ -107,14 +106,14 @@ ALIASES = {
     "sinfo": ("node", "list"),
     "srun": ("run",),
 }
-"""Other spellings, and the whole command. Some are from Slurm and docker. No help lists them."""
+"""Hidden aliases and their expansions. Some are borrowed from Slurm and Docker."""
 
 _EPILOG = "All commands accept the options that `raftctl --help` lists."
 _EXAMPLES_HEADING = r"(?m)^( *)(Examples?:)$"
 
 
 def _add_global_options(command: Any, parameters: Sequence[Any]) -> Any:
-    """Add the global options to a command and its subcommands, except options that a command defines itself."""
+    """Recursively add the global options to a command, skipping any flags that it already declares."""
     declared_flags = {name for parameter in command.params for name in parameter.opts}
     for parameter in parameters:
         if declared_flags.isdisjoint(parameter.opts):
@@ -123,7 +122,7 @@ def _add_global_options(command: Any, parameters: Sequence[Any]) -> Any:
         if parameter.param_type_name == "argument":
             parameter.display_type_rich = lambda **_: ""  # typer would print `<str>` after each argument
     command.rich_markup_mode = None
-    # click keeps the line breaks of a paragraph that begins with \b.
+    # A leading \b stops click from rewrapping a paragraph.
     command.help = re.sub(_EXAMPLES_HEADING, "\\1\b\n\\1\\2", command.help or "") or None
     command.epilog = command.epilog or _EPILOG
     command.context_settings = {"help_option_names": ["-h", "--help"], **(command.context_settings or {})}
@@ -142,15 +141,15 @@ def load_command(name: str) -> Any:
 
 @cache
 def _load_with_options(name: str) -> Any:
-    """Return a top-level command or group with the global options."""
+    """Load a top-level command or group and add the global options."""
     parameters = build_global_parameters()
     for parameter in parameters:
-        parameter.hidden = True  # only `raftctl --help` lists these options; other help texts refer to it
+        parameter.hidden = True  # listed only in `raftctl --help`, which the epilog points to
     return _add_global_options(load_command(name), parameters)
 
 
 class _LazyGroup(typer.core.TyperGroup):
-    """The root group: it lists the commands in `COMMANDS`, and imports a command's module when the command is used."""
+    """The root group, which imports each entry in `COMMANDS` on first use."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(COMMANDS)
@@ -159,13 +158,13 @@ class _LazyGroup(typer.core.TyperGroup):
         return _load_with_options(cmd_name) if cmd_name in COMMANDS else None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Replace a short form by the whole command, so that help and errors show it."""
+        """Expand aliases, so that help and errors show the canonical command."""
         if args[0] == "submit" and args[2:] in (["--help"], ["-h"]) and not args[1].startswith("-"):
-            args = ["kinds", args[1]]  # the help of a kind of task
+            args = ["kinds", args[1]]  # `submit KIND --help` describes the kind
         return super().resolve_command(ctx, [*ALIASES.get(args[0], args[:1]), *args[1:]])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the commands before the global options, and leave out ``--help`` and ``--version``."""
+        """List the commands before the global options, omitting ``--help`` and ``--version``."""
         for title, entries in _HELP_SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(10), entry.help) for name, entry in entries.items()])

@@ -1,4 +1,4 @@
-"""Runs the coroutines of commands, until they have ended or the command is interrupted."""
+"""asyncio helpers for commands: an interruptible event loop, task groups and signal capture."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ T = TypeVar("T")
 STDOUT_POLL_INTERVAL_S = 0.5
 
 CLEANUP_TIMEOUT_S = 2.0
-"""If Ctrl-C has interrupted the event loop, how long the remaining asyncio tasks may take to end."""
+"""The grace period for remaining asyncio tasks after Ctrl-C interrupts the event loop."""
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new event loop. Ctrl-C cancels it and raises KeyboardInterrupt.
 
-    A second Ctrl-C also interrupts the code that cleans up.
+    A second Ctrl-C also aborts its cleanup.
     """
     sigint_count = 0
     main: asyncio.Task[T] | None = None
@@ -52,21 +52,20 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
                 raise KeyboardInterrupt from None
             raise
         except KeyboardInterrupt:
-            # A second Ctrl-C can interrupt asyncio while it wakes a task. The runner would wait for this task forever.
+            # A second Ctrl-C can make asyncio lose a task's wakeup, which would hang the runner.
             if asyncio.all_tasks(loop):
                 loop.call_later(CLEANUP_TIMEOUT_S, signal.default_int_handler, signal.SIGINT, None)
             raise
-    if sigint_count and not main.cancelling():  # Ctrl-C came after the coroutine had ended
+    if sigint_count and not main.cancelling():  # Ctrl-C arrived after the coroutine finished
         raise KeyboardInterrupt
     return result
 
 
 @asynccontextmanager
 async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
-    """Run tasks together like ``asyncio.TaskGroup``, but raise the first failure without an ``ExceptionGroup``.
+    """Like ``asyncio.TaskGroup``, but raise the first error instead of an ``ExceptionGroup``.
 
-    Do not use ``except*`` for this: if its block raises an exception, Python 3.11.2 (Debian 12) puts the exception into
-    a group again.
+    This avoids ``except*`` because Python 3.11.2 (Debian 12) rewraps exceptions raised from such a handler.
     """
     try:
         async with asyncio.TaskGroup() as group:
@@ -80,7 +79,7 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 
 @asynccontextmanager
 async def background_task(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run a coroutine until the block ends. If it fails, interrupt the block and raise its error."""
+    """Run a coroutine for the duration of the block. If it fails, cancel the block and propagate the error."""
     async with task_group() as group:
         task = group.create_task(coroutine)
         yield
@@ -88,10 +87,9 @@ async def background_task(coroutine: Coroutine[Any, Any, None]) -> AsyncIterator
 
 
 def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
-    """Run the block, but raise BrokenPipeError as soon as the program that reads stdout has ended.
+    """Abort the block with BrokenPipeError when stdout's reader exits.
 
-    ``raftctl logs -f t1 | head -1`` needs this, because ``head`` ends after one line. Without the check, the command
-    would notice that only when the task prints its next line.
+    Without this, ``raftctl logs -f t1 | head -1`` would hang until the task printed another line.
     """
     return background_task(_wait_until_stdout_closes())
 
@@ -99,9 +97,9 @@ def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
 async def _wait_until_stdout_closes() -> None:
     stdout = select.poll()
     try:
-        stdout.register(sys.stdout, 0)  # 0: report only that the reader has closed stdout
+        stdout.register(sys.stdout, 0)  # an empty mask reports only errors and hangups
     except OSError:
-        return  # stdout is an object without a file descriptor, which no other program reads
+        return  # no file descriptor, so stdout is not a pipe
     while True:
         if stdout.poll(0):
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
@@ -110,7 +108,7 @@ async def _wait_until_stdout_closes() -> None:
 
 @contextmanager
 def capture_signals() -> Iterator[asyncio.Queue[int]]:
-    """Collect the signals that would end this process. Those that are ignored, for example by nohup, stay ignored."""
+    """Deliver termination signals to a queue. Ignored signals, such as SIGHUP under nohup, stay ignored."""
     loop, signals = asyncio.get_running_loop(), asyncio.Queue[int]()
     previous_handlers = {
         signum: handler
@@ -123,5 +121,5 @@ def capture_signals() -> Iterator[asyncio.Queue[int]]:
         yield signals
     finally:
         for signum, handler in previous_handlers.items():
-            loop.remove_signal_handler(signum)  # this installs Python's default, and not the earlier handler
+            loop.remove_signal_handler(signum)  # restores Python's default, not the previous handler
             signal.signal(signum, handler)

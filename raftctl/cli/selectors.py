@@ -1,4 +1,4 @@
-"""`resolve_ids`: the ids for the words of a command line. `raftctl.client.reads.selectors` says what each word means."""
+"""Resolves command-line selectors to task and job ids. `raftctl.client.reads.selectors` defines the syntax."""
 
 from collections.abc import Iterable
 from enum import Enum, auto
@@ -11,17 +11,17 @@ from raftctl.client.reads import selectors
 
 
 class IdKind(Enum):
-    """Which ids a command needs."""
+    """The kind of id that a command operates on."""
 
     ALL = auto()  # tasks and jobs
-    TASKS = auto()  # a job stands for its tasks, each replaced by its newest retry
-    JOBS = auto()  # a task stands for its job, if it has one. A number and ``last`` mean a job
+    TASKS = auto()  # a job expands to its tasks, each replaced by its latest retry
+    JOBS = auto()  # a task maps to its job, if any; bare numbers and ``last`` select jobs
 
 
 async def resolve_ids(
     client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: bool
 ) -> list[str]:
-    """Return all ids that these words mean, each once. The options and errors are those of `names.find`."""
+    """Resolve selectors to unique ids. `flags` are forwarded to the SDK's resolver, and its errors propagate."""
     resolutions = await selectors.resolve(client, args, prefer_jobs=kind is IdKind.JOBS, **flags)
     ids, stale = [ident for item in resolutions for ident in item.ids], flags.get("stale", False)
     return list(
@@ -32,7 +32,7 @@ async def resolve_ids(
 async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: bool
 ) -> list[str]:
-    """Do the same as `resolve_ids`, but take only the newest task or job of each name, and print a note about others."""
+    """Like `resolve_ids`, but keep only the newest match for each name and warn about the rest."""
     resolutions = await selectors.resolve(client, args, **flags)
     warn_ambiguous(options, resolutions, only_newest=True)
     return list(dict.fromkeys(resolution.newest for resolution in resolutions))
@@ -41,7 +41,7 @@ async def resolve_newest(
 def warn_ambiguous(
     options: GlobalOptions, resolutions: Iterable[selectors.Resolution], *, only_newest: bool = False
 ) -> None:
-    """Print a note for each name that may not mean what the user expects."""
+    """Warn about names that matched long-finished work or, with `only_newest`, had several matches."""
     for resolution in resolutions:
         if resolution.age:
             output.notify(
@@ -52,7 +52,7 @@ def warn_ambiguous(
 
 
 async def _convert_id(client: AsyncClient, ident: str, kind: IdKind, *, stale: bool) -> Iterable[str]:
-    """Return the tasks of a job, or the job of a task, if the command needs that sort. Otherwise, return the id."""
+    """Expand a job to its tasks, or map a task to its job, as `kind` requires."""
     if kind is IdKind.TASKS and is_job(ident):
         return await client.current_task_ids(ident, stale=stale)
     if kind is IdKind.JOBS and not is_job(ident):

@@ -1,7 +1,6 @@
-"""What was probably meant by a command line that raftctl does not understand.
+"""Suggested corrections ("did you mean") for command lines that typer rejects.
 
-`suggest_correction` is used when typer has refused a command line. It returns commands that can be typed instead. Each of them
-was parsed by `parsing` first. `other_tools` knows the words of other tools: ``get pods``, ``ps -a``.
+`hint_validation` checks every generated suggestion. `other_tools` covers foreign commands such as ``get pods``.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ _SYNONYMS = {
     "retry": ("rerun", "restart", "again"),
     "drain": ("evict",),
 }
-"""For subcommands such as ``list`` in ``raftctl task list``: the names that other tools use for the same command."""
+"""Maps each subcommand to its names in other tools."""
 
 _MAX_SUGGESTIONS = 3
 _SIMILARITY_CUTOFF = 0.8
-"""How similar a word must be to a command to count as a typing error. With less, ``cron`` would become ``config``."""
+"""The minimum similarity for a typo correction. A lower value would correct ``cron`` to ``config``."""
 
 _UNKNOWN_COMMAND = r"(?i)no such command '(.*?)'"
 _UNKNOWN_OPTION = r"(?i)no such option: (\S+)"
@@ -46,12 +45,12 @@ _ID_PATTERNS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"
 
 
 def suggest_correction(message: str, context: Any, argv: Sequence[str]) -> str:
-    """Return the commands to suggest; empty if there is no better one than ``--help``.
+    """Return a hint for a usage error, or an empty string if there is nothing better than ``--help``.
 
     Args:
-        message: what typer says.
-        context: typer's context of the command or group that refused the words.
-        words: everything that was typed after ``raftctl``.
+        message: typer's error message.
+        context: the typer context in which parsing failed.
+        argv: the arguments after ``raftctl``.
     """
     _, args = _split_options(argv, root.get_root())
     unknown = re.search(_UNKNOWN_OPTION, message)
@@ -67,7 +66,7 @@ def suggest_correction(message: str, context: Any, argv: Sequence[str]) -> str:
 
 
 def _find_candidates(message: str, context: Any, argv: Sequence[str]) -> list[list[str]]:
-    """Return the command lines that may have been meant, without ``raftctl``. They may be invalid."""
+    """Return unvalidated candidate corrections, each as an argv."""
     group = context.command_path.removeprefix("raftctl").strip()
     if unknown := re.search(_UNKNOWN_COMMAND, message):
         rest = _args_after(argv, unknown[1])
@@ -80,11 +79,7 @@ def _find_candidates(message: str, context: Any, argv: Sequence[str]) -> list[li
 
 
 def suggest_run(argv: Sequence[str]) -> str:
-    """Return the ``run`` that was meant by ``submit PROGRAM``, or by ``run NAME=VALUE PROGRAM``; empty if none.
-
-    Args:
-        words: everything that was typed after ``raftctl``.
-    """
+    """Rewrite ``submit PROGRAM`` or ``run NAME=VALUE PROGRAM`` as a valid ``run``, or return an empty string."""
     global_args, (name, *rest) = _split_options(argv, root.get_root())
     command = root.get_root().get_command(None, "submit" if name == "submit" else "run")
     if name == "submit":
@@ -92,11 +87,11 @@ def suggest_run(argv: Sequence[str]) -> str:
     options, program = _split_options(rest, command)
     modes: list[list[str]] = [[]]
     if name == "submit":
-        kind, _, *arguments = program  # the second word is --
+        kind, _, *arguments = program  # skip the -- separator
         program = arguments if kind == "shell" else [kind, *arguments]
         run_options = [arg for arg in options if arg not in ("--wait", "--follow")]
-        if run_options == options:  # like this `submit`, `run -d` does not wait
-            # But a user who types only `submit echo hello` wants to see the output.
+        if run_options == options:  # `submit` without --wait corresponds to `run -d`
+            # A bare `submit echo hello` is the exception: that user expects to see the output.
             modes = [["-d"]] if run_options or kind == "shell" or looks_unsplit(kind) else [[], ["-d"]]
         options = run_options
     while program and is_assignment(program[0]):
@@ -109,7 +104,7 @@ def suggest_run(argv: Sequence[str]) -> str:
 
 
 def list_options(command: Any) -> dict[str, bool]:
-    """Return the options of a command, and whether each takes a value."""
+    """Map each of a command's flags to whether it takes a value."""
     return {
         name: not parameter.is_flag
         for parameter in command.params
@@ -119,7 +114,7 @@ def list_options(command: Any) -> dict[str, bool]:
 
 
 def _split_options(argv: Sequence[str], command: Any) -> tuple[list[str], list[str]]:
-    """Return the options of `command` at the beginning of these words, and the other words."""
+    """Split `argv` into the leading options for `command` and the remainder."""
     takes_value = list_options(command)
     index = 0
     while index < len(argv) and argv[index].startswith("-"):
@@ -128,14 +123,14 @@ def _split_options(argv: Sequence[str], command: Any) -> tuple[list[str], list[s
 
 
 def insert_separator(argv: Sequence[str], options: Mapping[str, bool]) -> list[str]:
-    """Put ``--`` between KIND and its arguments. Then unknown options are passed to the task as arguments.
+    """Insert ``--`` after KIND, so that unknown options become task arguments.
 
     Args:
-        words: what was typed after ``submit``.
-        options: the options of submit, and whether each takes a value. They are moved to the front.
+        argv: the arguments after ``submit``.
+        options: the result of `list_options` for ``submit``. These flags are moved to the front.
 
     Returns:
-        The corrected words; `argv` unchanged if an unknown option stands before KIND.
+        The corrected arguments, or `argv` unchanged if an unknown option precedes KIND.
     """
     submit_options: list[str] = []
     rest: list[str] = []
@@ -147,7 +142,7 @@ def insert_separator(argv: Sequence[str], options: Mapping[str, bool]) -> list[s
             submit_options.append(arg)
             if options[arg.partition("=")[0]] and "=" not in arg:
                 submit_options += itertools.islice(remaining, 1)
-        elif not arg.startswith("--") and arg[:2] in options:  # for example -ojson
+        elif not arg.startswith("--") and arg[:2] in options:  # an attached value, as in -ojson
             submit_options.append(arg)
         else:
             rest.append(arg)
@@ -157,21 +152,21 @@ def insert_separator(argv: Sequence[str], options: Mapping[str, bool]) -> list[s
 
 
 def _args_after(argv: Sequence[str], arg: str) -> list[str]:
-    """Return the words after the first occurrence of `arg`."""
+    """Return the arguments after the first occurrence of `arg`."""
     return list(argv[argv.index(arg) + 1 :]) if arg in argv else []
 
 
 def _correct_subcommand(group: str, unknown: str, rest: list[str]) -> list[list[str]]:
-    """Return the command lines that may have been meant, if a group has no command with the name `unknown`."""
+    """Return candidate corrections for an unknown subcommand of `group`."""
     names = _list_subcommands(group)
     matches = [name for name in names if unknown in (name, *_SYNONYMS.get(name, ()))]
     if not matches and group == "job" and unknown in _list_subcommands("task"):
-        return [["task", unknown, *rest]]  # commands for tasks also accept jobs: `raftctl task retry j1`
+        return [["task", unknown, *rest]]  # task commands also accept jobs: `raftctl task retry j1`
     return [[group, name, *rest] for name in matches or _correct_typo(unknown, names)]
 
 
 def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
-    """Return the command lines that may have been meant, if ``raftctl`` has no command with the name `unknown`."""
+    """Return candidate corrections for an unknown top-level command."""
     if (resource := unknown.removesuffix("s")) in RESOURCES:  # nodes
         return [[resource, "list", *rest]]
     if (
@@ -202,26 +197,26 @@ def _list_subcommands(group: str) -> list[str]:
 
 
 def _correct_typo(unknown: str, names: Collection[str]) -> list[str]:
-    """Return the name that has the same letters, or else one that is very similar, if there is one."""
+    """Return at most one name: an anagram of `unknown` if possible, otherwise the closest match."""
     anagrams = [name for name in names if sorted(name) == sorted(unknown)]
     return anagrams[:1] or get_close_matches(unknown, names, n=1, cutoff=_SIMILARITY_CUTOFF)
 
 
 def _classify_id(arg: str) -> str:
-    """Return what an id names: ``task`` for t17. Empty for other words."""
+    """Return an id's resource type (``task`` for t17), or an empty string if `arg` is not an id."""
     return next((resource for resource, pattern in _ID_PATTERNS.items() if re.fullmatch(pattern, arg)), "")
 
 
 def _move_options_last(argv: Sequence[str]) -> list[list[str]]:
-    """Return the command line with the options after the command: ``-n 5 cluster up`` becomes ``cluster up -n 5``."""
+    """Move leading options after the command: ``-n 5 cluster up`` becomes ``cluster up -n 5``."""
     start = next((index for index, arg in enumerate(argv) if arg in root.COMMANDS), 0)
     return [[*argv[start:], *argv[:start]]] if start else []
 
 
 def _relocate_argument(command: str, extra: str) -> list[list[str]]:
-    """Return a command line that accepts an argument which ``command`` refuses, if there is one.
+    """Return a command line that accepts the unexpected argument `extra`, if there is one.
 
-    If B is a cluster, ``status B`` becomes ``-c B status``. ``status t3`` becomes ``task info t3``.
+    For example, ``status t3`` becomes ``task info t3``, and ``status B`` becomes ``-c B status`` if B is a cluster.
     """
     if extra in cluster_names():
         return [["-c", extra, *command.split()]]

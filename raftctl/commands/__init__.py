@@ -1,1 +1,1 @@
-"""The commands of ``raftctl``, one module per group. A module is imported when one of its commands is used."""
+"""The ``raftctl`` commands, with one lazily imported module or package per group."""

@@ -1,4 +1,4 @@
-"""``raftctl backup``: write the tasks, settings, inputs and results of a cluster to a file."""
+"""``raftctl backup``: save a cluster's tasks, settings, inputs and results to a file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftctl blob``: store files in the cluster, and get them back on any machine."""
+"""``raftctl blob``: upload, download and manage blobs."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def put(
       raftctl blob put data.csv --name data
     """
     if file == Path("-"):
-        # Copy all of the input to a file first: the digest must be sent before the first byte.
+        # Spool stdin to a file, because the upload must start with the digest.
         with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as spool:
             spool.writelines(iter_chunks(sys.stdin.buffer))
             spool.flush()
@@ -86,7 +86,7 @@ async def get(
     target = to or Path(blob.rpartition("/")[2])
     if target.is_dir():
         target /= blob.rpartition("/")[2]
-    if target != to and target.exists():  # the user has not named this file
+    if target != to and target.exists():  # overwrite only an explicitly named file
         raise CliError(f"{target} exists already", f"to replace it: --to {target}", ExitCode.REJECTED)
     ref = await client.blob_get_file(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
@@ -183,15 +183,15 @@ async def verify(
     targets = blobs or [info.blob.digest for info in await client.blobs()]
     if not every:
         for blob in targets:
-            await client.blob_stat(blob)  # an unknown name is the user's mistake, and not damage
+            await client.blob_stat(blob)  # fail early, so that a typo is not reported as a lost blob
     results: dict[str, dict[str, bool]] = {}
     failed: list[str] = []
     for blob in targets:
         try:
             results[blob] = await client.blob_verify(blob)
         except (errors.BlobNotFound, errors.Unavailable) as error:
-            with suppress(errors.BlobNotFound):  # it was deleted in the meantime
-                await client.blob_stat(blob)  # without a leader, this ends the command
+            with suppress(errors.BlobNotFound):  # deleted concurrently
+                await client.blob_stat(blob)  # aborts the command if there is no leader
                 output.notify(options, f"{sanitize(blob)}: {error.message}")
                 failed.append(blob)
     corrupt = {
@@ -213,7 +213,7 @@ async def verify(
 def _print_file(path: Path) -> None:
     with path.open("rb") as file:
         for chunk in iter_chunks(file):
-            with interrupts.interruptible():  # the reader of stdout may be slow
+            with interrupts.interruptible():  # a slow reader can block the write
                 output.write_output(chunk)
 
 

@@ -1,4 +1,4 @@
-"""``raftctl completion``: print the script that completes commands, names and ids in a shell."""
+"""``raftctl completion``: print a shell completion script."""
 
 from __future__ import annotations
 

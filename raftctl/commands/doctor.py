@@ -1,6 +1,6 @@
-"""``raftctl doctor``: find out what is wrong with this machine and the cluster, and what to do about it.
+"""``raftctl doctor``: diagnose problems with this machine and the cluster, and suggest fixes.
 
-Each check yields findings. If there is no problem, the finding says what was checked.
+Each check produces findings. OK findings show the user what was checked.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
 
 
 def _render_findings(findings: list[Finding]) -> Any:
-    """Return a line for each finding, and below it what to do and where to read more."""
+    """Render each finding, followed by its hint and runbook link."""
     colours = {"ok": "green", "warning": "yellow", "error": "bold red"}
     lines = []
     for finding in findings:
@@ -150,7 +150,7 @@ RENDERER_HINT = f"{INSTALL}, then raftctl cluster restart"
 
 
 class Runbook(StrEnum):
-    """A row in the table of ``docs/operations.md`` that this command can recognize. The value is the row's anchor."""
+    """An entry in the runbook table in ``docs/operations.md``. The value is its anchor."""
 
     NODE_DOWN = "node-down"
     DISK_FULL = "disk-full"
@@ -172,8 +172,8 @@ class Finding:
 
     Attributes:
         level: OK, WARNING or ERROR.
-        try_: what to do about it.
-        situation: the row of the operator's page that says more; None if there is none.
+        try_: the suggested fix.
+        runbook: the relevant runbook entry, if any.
     """
 
     level: str
@@ -183,7 +183,7 @@ class Finding:
 
     @property
     def see(self) -> str:
-        """The row of the operator's page; empty if there is none."""
+        """The runbook link, or an empty string."""
         return f"docs/operations.md#{self.runbook}" if self.runbook else ""
 
 
@@ -191,7 +191,7 @@ class Finding:
 
 
 def check_machine() -> Iterator[Finding]:
-    """Check whether this machine has what nodes need. It need not have any nodes yet."""
+    """Check this machine's prerequisites for running nodes. No cluster is required."""
     yield Finding(
         OK, f"raftctl {raftctl.__version__}, Python {platform.python_version()}, {platform.system()}"
     )
@@ -250,7 +250,7 @@ def _check_disk_space(directory: Path) -> Finding:
 
 
 def _check_fsync_latency(directory: Path) -> Finding:
-    """Measure what every submission waits for: a small write and its fsync."""
+    """Time a small write and fsync, which is on every submission's critical path."""
     samples_ms = []
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -274,7 +274,7 @@ def _check_fsync_latency(directory: Path) -> Finding:
 
 
 def check_orphans() -> Iterator[Finding]:
-    """Check for processes that a node has started and that still run, although the node has ended."""
+    """Check for orphaned processes that have outlived their node."""
     live_markers = set()
     for name in cluster_names():
         directory = ClusterDirectory(name)
@@ -282,7 +282,7 @@ def check_orphans() -> Iterator[Finding]:
             record = directory.read()
         except CorruptState as error:
             yield Finding(ERROR, error.message, error.try_)
-            return  # without the record, it is not known which processes belong to running nodes
+            return  # without the record, live nodes' processes would look like orphans
         if record is not None:
             alive = [node for node in record.names if directory.state(node) is not ProcessState.GONE]
             live_markers |= {directory.marker(record, node) for node in alive}
@@ -301,13 +301,13 @@ def check_orphans() -> Iterator[Finding]:
 
 
 def _get_state_home(environment: Mapping[str, str]) -> Path:
-    """Return the directory in which a process with this environment stores its clusters."""
+    """Return the state directory that a process with this environment uses."""
     home = environment.get("XDG_STATE_HOME") or os.path.join(environment.get("HOME", ""), ".local", "state")
     return Path(home) / "raftctl"
 
 
 def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[Finding]:
-    """Check who can read the token of a local cluster, and whether other programs use ports of its stopped nodes."""
+    """Check a local cluster's credential file permissions, and its stopped nodes for port conflicts."""
     secret_paths = (directory.path, *sorted(directory.path.glob("*.join")))
     exposed = [path for path in secret_paths if path.stat().st_mode & 0o077]
     if exposed:
@@ -337,7 +337,7 @@ def check_files(directory: ClusterDirectory, record: ClusterRecord) -> Iterator[
 
 
 def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
-    """Check a running cluster: its leader, nodes that do not work, versions, disks and clocks."""
+    """Check a running cluster's leader, node health, versions, disks and clocks."""
     yield _check_leader(view)
     diverged = view.different_states
     for error in diverged.values():
@@ -384,7 +384,7 @@ def _check_leader(view: ClusterView) -> Finding:
 
 
 def _diagnose_error(error: RaftdError) -> Finding:
-    """Return the finding for the error that a request to the cluster would get."""
+    """Convert an RPC error to a finding with the matching runbook entry."""
     runbooks: dict[type[RaftdError], Runbook] = {
         errors.MajorityLost: Runbook.MAJORITY_LOST,
         errors.DiskFull: Runbook.DISK_FULL,
@@ -396,12 +396,12 @@ def _diagnose_error(error: RaftdError) -> Finding:
 
 
 def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints) -> Finding:
-    """Return the finding for a node that does not answer."""
+    """Return the finding for an unreachable node."""
     name, reason = node.name, view.absent.get(node.name, "")
     if reason == NO_FILES or name in endpoints.failed_entries():
         if view.status.quorum.ok:
             return Finding(ERROR, f"{name} is {reason}", f"raftctl node replace {name}", Runbook.DISK_LOST)
-        # Without a quorum, no node can be replaced. The finding about the leader says what to do first.
+        # Replacing a node requires a quorum. The leader finding explains how to restore one.
         return Finding(ERROR, f"{name} is {reason}")
     if reason:
         hint = f"raftctl node {'resume' if reason == 'paused' else 'start'} {name}"
@@ -431,7 +431,7 @@ def _check_versions(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding
 
 
 def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
-    """Check what a node says about its disk, its certificate and its machine."""
+    """Check a node's self-reported disk, certificate and load metrics."""
     name = info.name
     if info.disk_full:
         yield Finding(
@@ -479,7 +479,7 @@ def _check_clocks(view: ClusterView) -> Iterator[Finding]:
 
 
 async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
-    """Report blobs that lack copies. The cluster tells only operators which ones these are."""
+    """Report under-replicated and lost blobs. Only operators may list them individually."""
     findings = []
     if count := view.status.blobs_with_too_few_copies:
         hint = (

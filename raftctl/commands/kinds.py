@@ -1,7 +1,7 @@
-"""``raftctl kinds``: explain the kinds of tasks and their arguments.
+"""``raftctl kinds``: describe task kinds and their arguments.
 
-The descriptions are the docstrings of the kinds that are installed on this machine. If a cluster answers, the command
-also shows which nodes offer a kind.
+Descriptions come from the docstrings of locally installed kinds. If the cluster is reachable, the command also shows
+which nodes offer each kind.
 """
 
 from __future__ import annotations
@@ -65,14 +65,14 @@ def _render_table(rows: Iterable[dict[str, Any]]) -> Any:
 
 
 async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str, list[str]] | None:
-    """Return which nodes run each kind of task, by the name of the kind; None if no cluster answers."""
+    """Map each task kind to the nodes that offer it, or return None if the default cluster is unavailable."""
 
     try:
         timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
         view = await client.cluster_view(timeout_s=timeout_s, recent_count=0, leader_timeout_s=timeout_s)
     except RaftdError:
         if not options.target.is_default:
-            raise  # the user has named this cluster, so it is an error that it does not answer
+            raise  # an explicitly selected cluster must be reachable
         return None
     rows = [row for row in view.status.nodes if row.slots]
     return {kind: [row.name for row in rows if kind in row.kinds] for row in rows for kind in row.kinds}
@@ -95,9 +95,9 @@ def _dump_kind(installed: Registry, name: str, offers: dict[str, list[str]] | No
 
 
 def describe_kind(kind: TaskKind) -> str:
-    """Return the docstring of a kind. If it has only one line, add which arguments the kind needs.
+    """Return a kind's docstring.
 
-    The kind's error for a call without arguments names the arguments.
+    A one-line docstring is extended with usage information, taken from the kind's error for an empty argument list.
     """
     text = (inspect.getdoc(kind.run) or "It has no description.").partition("\n\nRaises:")[0]
     if "\n" in text:

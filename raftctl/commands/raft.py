@@ -198,19 +198,16 @@ async def snapshot(
 
 
 async def _resolve_member(client: AsyncClient, selector: str) -> str:
-    """Return the name of the node that a word means. Raises CliError if it is a worker, or if there is no such node."""
+    """Resolve a selector to a node that has a Raft log. Raises CliError for a worker or an unknown node."""
     name, membership = await resolve_node(client, selector), await client.admin.members()
-    # A node that has not joined yet, or was removed, can still be asked about itself.
+    # A node that is still joining, or was removed, can be queried too.
     if membership.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
         await check_member(client, membership, name)
     return name
 
 
 async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
-    """Raise CliError if the node does not answer.
-
-    Without this check, the leader would try for a whole election timeout to transfer the leadership to this node.
-    """
+    """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
     infos, _ = await client.admin.ask_all_nodes(timeout_s=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
         endpoints = locate(options.target)

@@ -1,4 +1,4 @@
-"""``raftctl settings``: show and change the settings of the whole cluster."""
+"""``raftctl settings``: show and change cluster-wide settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``raftctl version``: show the versions of raftctl and of the nodes."""
+"""``raftctl version``: show client and node versions."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
 async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
 
     try:
-        # This also asks the workers.
+        # The cluster view also covers workers.
         view = await client.cluster_view(timeout_s=options.timeout_s(1.0), recent_count=0, stale=True)
     except NodeUnreachable:
-        return {}  # no node runs
+        return {}  # all nodes are down
     except RaftdError:
         if not options.target.is_default:
             raise
-        return {}  # the user has not named a cluster, so there may be none
+        return {}  # the default cluster need not exist
     return dict(sorted(view.infos.items()))

@@ -1,5 +1,5 @@
-"""Which cluster is meant, and how to reach it. Read `find` first.
+"""Cluster discovery: resolves a name, join file or task environment to endpoints. Start with `target` and `find`.
 
-A cluster is chosen by its name, a join file, or the variables of a task. For a local cluster, this package also reads
-its files (`cluster_files`) and looks at its processes (`process`). It sends no request.
+For local clusters, this package also inspects state files (`cluster_files`) and processes (`process`). It sends no
+RPCs.
 """

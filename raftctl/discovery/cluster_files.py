@@ -1,12 +1,12 @@
-"""The files of local clusters: where they are, and what they contain.
+"""The on-disk state of local clusters, in ``$XDG_STATE_HOME/raftctl/<cluster>/``.
 
-``$XDG_STATE_HOME/raftctl/<cluster>/`` contains ``cluster.json`` (`cluster_record`), the join files of the nodes
-(`raftctl.cluster.join_files`) and, for each node, ``<node>/`` with ``data/``, ``raftd.log`` and ``pid.json``, and
-``error.json`` if an error has ended its last process (``raftd.base.last_error``). This module replaces a file as a
-whole, so that a reader never sees half of one. It does not start or signal processes, and does not connect to nodes.
+- ``cluster.json``: the cluster record (`cluster_record`).
+- ``*.join``: the join files (`raftctl.cluster.join_files`).
+- ``<node>/``: ``data/``, ``raftd.log``, ``pid.json`` and, after a fatal error, ``error.json``
+  (`raftd.base.last_error`). For an SSH node (`raftctl.cluster.hosts`), it holds ``host.json`` and copies of the node's
+  identity and log tails.
 
-If a node is started over ssh (`raftctl.cluster.hosts`), its directory here has ``host.json``, and copies of its
-identity and of the ends of its logs.
+Files are replaced atomically. This module never starts, signals or connects to a node.
 """
 
 import contextlib
@@ -60,20 +60,20 @@ DATA: Final = "data"
 LOG: Final = "raftd.log"
 STDERR: Final = "stderr.log"
 ERROR: Final = "error.json"
-"""The files in the directory of a node."""
+"""File names within a node's directory."""
 
 MARKER_VARIABLE: Final = "RAFTCTL_NODE"
-"""A variable in the environment of a node and of the processes that it starts (`ClusterDirectory.mark`)."""
+"""The environment variable that tags a node and its descendant processes (see `ClusterDirectory.marker`)."""
 
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
 
 class CorruptState(CliError):
-    """The files of a local cluster are damaged, or have another format."""
+    """A local cluster's files are corrupt or have an unsupported format."""
 
 
 class LegacyCluster(CliError):
-    """The cluster has `LEGACY_FORMAT`. This version can neither start its nodes nor talk to them."""
+    """The cluster uses `LEGACY_FORMAT`, so this version can neither start nor contact its nodes."""
 
     def __init__(self, record: ClusterRecord) -> None:
         super().__init__(
@@ -84,11 +84,12 @@ class LegacyCluster(CliError):
 
 
 class NodeProcess(Record):
-    """The contents of ``pid.json``: the last raftd process of a node, its start time (UTC, ISO 8601), and its machine.
+    """The ``pid.json`` schema: a node's most recent raftd process.
 
     Attributes:
-        directory: the inode of the cluster's directory.
-        host: empty if the process was found by its lock, which shows only those of this machine.
+        started_at: the start time in UTC, as ISO 8601.
+        directory: the cluster directory's inode.
+        host: the host name. Empty for a process found through its lock, which is always local.
     """
 
     pid: Annotated[int, msgspec.Meta(gt=0, lt=1 << 31)]
@@ -99,16 +100,16 @@ class NodeProcess(Record):
 
     @property
     def identity(self) -> ProcessIdentity:
-        """Return the pid and the start time, which identify the process."""
+        """The pid and start time, which together are unique."""
         return ProcessIdentity(self.pid, self.started)
 
 
 class HostFile(Record):
-    """The contents of ``host.json``, which is written before a node is started on its host for the first time.
+    """The ``host.json`` schema. The file is written before an SSH node's first start.
 
     Attributes:
-        ssh: ``[USER@]HOST``.
-        path: the end of the path of the node's directory there.
+        ssh: the destination, ``[USER@]HOST``.
+        path: the trailing components of the node's remote directory.
     """
 
     ssh: str
@@ -116,10 +117,10 @@ class HostFile(Record):
 
 
 class NodeStatus(Record):
-    """The state of a node's process. `pid` and `started_at` are None if it is down, or runs elsewhere.
+    """A node's process status. `pid` and `started_at` are None if it is down or runs elsewhere.
 
     Attributes:
-        word: the state as text for the user: ``live_process``, ``paused``, ``down``, ``running on HOST`` and others.
+        label: the display text, such as ``running``, ``paused``, ``down`` or ``running on HOST``.
     """
 
     state: ProcessState
@@ -129,72 +130,72 @@ class NodeStatus(Record):
 
 
 class _StoreIdentity(Record):
-    """The part of a node's ``identity.json`` that raftctl reads."""
+    """The subset of ``identity.json`` that raftctl reads."""
 
     store_id: HexId
 
 
 class ClusterDirectory:
-    """The directory with the files of one cluster. It may not exist.
+    """A local cluster's state directory, which need not exist.
 
     Attributes:
-        seen: what the hosts of nodes have last answered, by the names of the nodes.
+        remote_status: the last status fetched over SSH, by node name.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.path = (state_home() / name).absolute()  # absolute, because nodes run in other directories
+        self.path = (state_home() / name).absolute()  # nodes have different working directories
         self.remote_status: dict[str, NodeStatus] = {}
 
     @property
     def inode(self) -> int:
-        """Return the inode of the directory. It differs between the directory and copies of it. Raises OSError."""
+        """The directory's inode, which distinguishes it from its copies. Raises OSError."""
         return self.path.stat().st_ino
 
     def marker(self, record: ClusterRecord, name: str) -> str:
-        """Return the value of MARKER_VARIABLE for a node.
+        """Return a node's `MARKER_VARIABLE` value.
 
-        It contains the inode of the directory, because a copy of a cluster has nodes with the same names and ids.
+        It includes the inode because a copied cluster has the same node names and ids as the original.
         """
         return f"{record.cluster_id}/{name}/{self.inode}"
 
     # --- paths --------------------------------------------------------------------------------------------------------
 
     def join_file(self, node: NodeRecord) -> Path:
-        """Return the join file with which a node is started. All workers have the same one."""
+        """Return a node's join file. All workers share one."""
         return self.invitation_file if node.worker else self.path / f"{node.name}.join"
 
     @property
     def invitation_file(self) -> Path:
-        """Return the join file of the workers. Its name has two dots, so it cannot be that of a member."""
+        """The workers' join file. The extra dot prevents a collision with a member's file."""
         return self.path / "workers.invitation.join"
 
     @property
     def backup_link(self) -> Path:
-        """Return the link to the file given to ``cluster up --from``. Members look for it beside their join files."""
+        """The link to the ``cluster up --from`` backup, which members expect next to their join files."""
         return self.path / "first.backup"
 
     @property
     def config_file(self) -> Path:
-        """Return the copy of the file given to ``cluster up --config``: later changes of that file have no effect."""
+        """A copy of the ``cluster up --config`` file, unaffected by later edits to the original."""
         return self.path / "raftd.toml"
 
     @property
     def partitions_file(self) -> Path:
-        """Return the file with the cuts between nodes, which all nodes read. It exists only while something is cut."""
+        """The injected network partitions, read by every node. The file exists only while there are any."""
         return self.path / "cuts.json"
 
     @property
     def resource_split_file(self) -> Path:
-        """Return the file that says which memory and GPUs each node has (`raftctl.cluster.resource_split`)."""
+        """Each node's memory and GPU allocation (see `raftctl.cluster.resource_split`)."""
         return self.path / "shares.json"
 
     def node(self, name: str) -> Path:
-        """Return the directory of a node."""
+        """Return a node's directory."""
         return self.path / name
 
     def data(self, name: str) -> Path:
-        """Return a node's data directory, which only raftd reads and writes."""
+        """Return a node's data directory, which raftd owns."""
         return self.node(name) / DATA
 
     def log(self, name: str) -> Path:
@@ -202,15 +203,15 @@ class ClusterDirectory:
         return self.node(name) / LOG
 
     def error_file(self, name: str) -> Path:
-        """Return the file in which a node says which error has ended its last process."""
+        """Return the file that records a node's last fatal error."""
         return self.node(name) / ERROR
 
     def stderr(self, name: str) -> Path:
-        """Return the file with the stdout and stderr of a node's last start. It is empty unless the start failed."""
+        """Return the file that captures a node's stdout and stderr. It is empty unless the last start failed."""
         return self.node(name) / STDERR
 
     def read_partitions(self) -> frozenset[tuple[str, str]]:
-        """Return the cuts between nodes (`raftctl.cluster.partitions`). Raises CorruptState if their file is damaged."""
+        """Return the blocked links (see `raftctl.cluster.partitions`). Raises CorruptState if unreadable."""
         try:
             return decode(read_small(self.partitions_file), frozenset[tuple[str, str]])
         except FileNotFoundError:
@@ -220,12 +221,12 @@ class ClusterDirectory:
                 f"{self.partitions_file} cannot be read: {error}", f"{Target(self.name).command_prefix} heal"
             ) from None
 
-    # --- what the nodes write -----------------------------------------------------------------------------------------
+    # --- files written by nodes ---------------------------------------------------------------------------------------
 
     def newest_join_file(self, record: ClusterRecord) -> Path:
-        """Return the join file of a member that has the present signing keys. Raises CorruptState if there is none.
+        """Return a member join file with the current signing keys. Raises CorruptState if there is none.
 
-        After ``cluster renew-key``, each member writes the new key to its file, except for members that are down.
+        Only running members update their files during ``cluster renew-key``, so older files may be stale.
         """
         files = [path for path in map(self.join_file, record.possible_members) if path.exists()]
         if not files:
@@ -237,13 +238,13 @@ class ClusterDirectory:
         return self.identity_file(name).exists()
 
     def store_id(self, node: NodeRecord) -> str | None:
-        """Return the store id of a node, or None if it has not chosen one yet."""
+        """Return a node's store id, or None if it has not generated one yet."""
         with contextlib.suppress(OSError, ValueError):
             return node.store_id or decode(read_small(self.identity_file(node.name)), _StoreIdentity).store_id
         return None
 
     def identity_file(self, name: str) -> Path:
-        """Return the file in which a node's data directory says whose it is."""
+        """Return the file that identifies a node's store."""
         return self.data(name) / "identity.json"
 
     # --- cluster.json -------------------------------------------------------------------------------------------------
@@ -253,11 +254,11 @@ class ClusterDirectory:
         return self.path / "cluster.json"
 
     def exists(self) -> bool:
-        """Whether there are files of this cluster, also damaged ones. Empty mount points do not count."""
+        """Return whether the cluster has any files, even corrupt ones. Empty mount points do not count."""
         return any(not path.is_dir() for path in self.path.rglob("*"))
 
     def read(self) -> ClusterRecord | None:
-        """Return the cluster's record, or None if there is no such cluster. Raises CorruptState if it is damaged."""
+        """Load the cluster record, or return None if it is missing. Raises CorruptState if it is invalid."""
         try:
             text = read_small(self._record_file)
         except (FileNotFoundError, NotADirectoryError):
@@ -275,12 +276,12 @@ class ClusterDirectory:
             self._raise_corrupt("cannot be read")
 
     def require(self, *, allow_legacy: bool = False) -> ClusterRecord:
-        """Return the cluster's record.
+        """Load the record of a cluster that must exist.
 
         Raises:
             CliError: there is no such cluster (exit code 3).
-            LegacyCluster: an old version has made it. Pass `allow_legacy` if you use only its files and process ids.
-            CorruptState: its files are damaged.
+            LegacyCluster: it has the legacy format. Pass `allow_legacy` if you need only its files and pids.
+            CorruptState: the record is invalid.
         """
         record = self.read()
         if record is None or not record.complete:
@@ -295,27 +296,23 @@ class ClusterDirectory:
         return record
 
     def write(self, record: ClusterRecord) -> None:
-        """Replace ``cluster.json``."""
+        """Atomically replace ``cluster.json``."""
         write_json(self._record_file, record)
 
     def create(self, record: ClusterRecord) -> None:
-        """Create the directories of a new cluster, and its record.
-
-        Directories that exist already must be empty.
-        """
+        """Create a new cluster's directories and record. Any existing directories must be empty."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for node in record.nodes:
             self.node(node.name).mkdir(mode=0o700, exist_ok=True)
         self.write(record)
 
     def remove(self, node: str = "") -> tuple[Path, ...]:
-        """Delete the files of the cluster, or of one node. Returns the same as `remove_tree`.
+        """Delete the cluster's files, or one node's, and return the remaining mount points.
 
-        The record of the cluster is deleted first. If the command is interrupted then, the next ``up`` deletes the
-        rest.
+        The record is deleted first, so that the next ``up`` cleans up after an interrupted removal.
 
         Raises:
-            CliError: a process uses one of the data directories. Nothing was deleted.
+            CliError: a data directory is in use. Nothing was deleted.
         """
         self.remote_status.pop(node, None)
         locks = {path.parts[-3]: path for path in self.path.glob(f"{node or '*'}/data/lock")}
@@ -325,7 +322,7 @@ class ClusterDirectory:
                     raise self._wrong_host_error([name], WRONG_HOST_HINT)
             if not node:
                 self._record_file.unlink(missing_ok=True)
-            # On NFS, a directory cannot be deleted while a file in it is open. So delete the locks afterwards.
+            # NFS cannot remove a directory that contains an open file, so delete the lock files after closing them.
             remove_tree(self.path / node, locks.values())
         return remove_tree(self.path / node)
 
@@ -339,7 +336,7 @@ class ClusterDirectory:
         return self.node(name) / "host.json"
 
     def ssh_nodes(self) -> list[str]:
-        """Return the nodes that were ever started over ssh. This works even if ``cluster.json`` is damaged."""
+        """Return the nodes that were ever started over SSH. Works even if ``cluster.json`` is corrupt."""
         return [path.name for path in sorted(self.path.glob("*/")) if self.host_file(path.name).exists()]
 
     # --- pid.json -----------------------------------------------------------------------------------------------------
@@ -348,7 +345,7 @@ class ClusterDirectory:
         return self.node(name) / "pid.json"
 
     def process(self, name: str) -> NodeProcess | None:
-        """Return the last process of a node, which may have ended; None if it is not known."""
+        """Return a node's most recent process, which may have exited, or None if unknown."""
         try:
             process = decode(read_small(self._pid_file(name)), NodeProcess)
         except (OSError, ValueError):
@@ -360,34 +357,35 @@ class ClusterDirectory:
         return process
 
     def _find_lock_holder(self, name: str) -> NodeProcess | None:
-        """Return the process that holds the lock of a node, if it is the node's raftd on this machine.
+        """Return the local raftd process that holds a node's lock, if any.
 
-        A command starts a process first, and then writes ``pid.json``. It may be killed in between.
+        This covers a launcher that was killed between spawning the node and writing ``pid.json``.
         """
         lock = self.data(name) / "lock"
         pid = lock.read_bytes().strip() if self._is_locked(name) else b""
         if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
-        # The pid may be one of another machine. Only Linux shows the environment, and only until the process ends.
+        # The pid may come from another host. The marker rules that out, but is readable only on Linux and only until
+        # the process starts exiting.
         is_marked = read_environment(identity.pid).get(MARKER_VARIABLE, "").endswith(f"/{name}/{self.inode}")
         if LINUX and not is_marked and not is_exiting(identity):
             return None
         return NodeProcess(identity.pid, identity.started, format_iso(1000 * lock.stat().st_mtime))
 
     def live_process(self, name: str) -> ProcessIdentity | None:
-        """Return the process of a node if it runs or is paused on this machine."""
+        """Return a node's process if it is running or paused on this machine."""
         process = self.process(name)
         return process.identity if process is not None and is_alive(process.identity) else None
 
     def write_process(self, name: str, identity: ProcessIdentity) -> None:
-        """Store which process was started for a node."""
+        """Record a newly spawned process in ``pid.json``."""
         process = NodeProcess(
             identity.pid, identity.started, format_iso(1000 * time.time()), self.inode, os.uname().nodename
         )
         write_json(self._pid_file(name), process)
 
     def recovery_hint(self, name: str) -> str:
-        """Return the command for a node that does not answer: resume it, start it, or replace it if it is lost."""
+        """Return the command that resumes, starts or replaces an unreachable node, depending on its state."""
         unavailable = self.unavailable_nodes()
         reason = unavailable.get(name, "")
         if name in self.failed_entries():
@@ -398,11 +396,11 @@ class ClusterDirectory:
         return f"raftctl node replace {name}" if reason == NO_FILES else local_start_hint(name)
 
     def state(self, name: str) -> ProcessState:
-        """Return the state of a node's last process.
+        """Return the state of a node's most recent process.
 
-        Other machines and containers may have the same files, but cannot see the process. So a node is gone only if the
-        lock of its data directory is free. If another machine has started the process, its ``pid.json`` must be gone,
-        too, because some network file systems do not show the locks of other machines.
+        Another host or container may share these files without seeing the process, so a node is GONE only if its data
+        directory is unlocked. If another host started it, ``pid.json`` must also be missing, because some network file
+        systems do not share locks between hosts.
         """
         if name in self.remote_status or self.host_file(name).exists():
             return self.remote_status[name].state if name in self.remote_status else ProcessState.UNKNOWN
@@ -415,7 +413,7 @@ class ClusterDirectory:
         return ProcessState.ELSEWHERE if self._is_locked(name) else ProcessState.GONE
 
     def status(self, name: str) -> NodeStatus:
-        """Return the state of a node's process, with the details that users see."""
+        """Return a node's process state with details for display."""
         state, process = self.state(name), self.process(name)
         if name in self.remote_status or state is ProcessState.UNKNOWN:
             return self.remote_status.get(name, NodeStatus(state, str(state)))
@@ -426,7 +424,7 @@ class ClusterDirectory:
         return NodeStatus(state, str(state), process.pid, process.started_at)
 
     def cluster_state(self, record: ClusterRecord) -> str:
-        """Return ``live_process``, ``degraded`` (not all nodes run), ``stopped``, ``unknown`` or ``running on HOST``."""
+        """Return ``running``, ``degraded`` (partly running), ``stopped``, ``unknown`` or ``running on HOST``."""
         states = [self.state(name) for name in record.names]
         if ProcessState.ELSEWHERE in states:
             return self.describe_location(record.names[states.index(ProcessState.ELSEWHERE)])
@@ -441,12 +439,12 @@ class ClusterDirectory:
             return not is_free
 
     def describe_location(self, name: str) -> str:
-        """Return the state of a node that runs elsewhere, as text for the user: ``running on login1``."""
+        """Return the status label for a node on another host: ``running on login1``."""
         process = self.process(name)
         return f"{RUNNING_ON} {(process and process.host) or 'an unknown machine'}"
 
     def require_local(self, names: Iterable[str]) -> None:
-        """Raise CliError (exit code 6) if one of these nodes runs, but its process cannot be seen from here."""
+        """Raise CliError (exit code 6) if any of these nodes is running on another host or in another container."""
         remote = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
         if remote:
             stale_hint = f". If the nodes have ended, or this is that machine: rm {shlex.quote(str(self.path))}/*/pid.json"
@@ -459,7 +457,7 @@ class ClusterDirectory:
         return CliError(f"{location}: {', '.join(names)} cannot be seen from here", hint, ExitCode.REJECTED)
 
     def unavailable_nodes(self) -> dict[str, str]:
-        """Return the nodes whose processes cannot answer, and why (`Endpoints.absent`)."""
+        """Map each node whose process cannot respond to the reason. Implements `Endpoints.absent`."""
         record = self.read()
         reasons = {}
         for node in record.nodes if record is not None else ():
@@ -470,10 +468,10 @@ class ClusterDirectory:
         return reasons
 
     def _diagnose_unusable(self, node: NodeRecord) -> str:
-        """Return why a member that is down cannot start again; empty if it can.
+        """Return the reason a stopped member cannot restart, or an empty string if it can.
 
-        Its files are missing, it was unable to apply an entry, or raftd refused its files at the last start and advised
-        to replace the node. A worker creates missing files again.
+        Either its store is missing, it failed to apply an entry, or raftd rejected the store and recommended replacing
+        the node. Workers simply recreate missing files.
         """
         if node.worker:
             return ""
@@ -484,7 +482,7 @@ class ClusterDirectory:
         return {Remedy.RECOVER: error.message, Remedy.REPLACE: NO_FILES}.get(error.remedy, "")
 
     def failed_entries(self) -> dict[str, str]:
-        """Return those of the `unavailable_nodes` nodes that were unable to apply an entry of the log, with their errors."""
+        """Map each unavailable node that failed to apply a log entry to its error message."""
         errors = {
             name: last_error.read(self.error_file(name))
             for name in self.unavailable_nodes()
@@ -495,16 +493,16 @@ class ClusterDirectory:
         }
 
     def remove_pid_file(self, name: str) -> None:
-        """Delete ``pid.json`` of a node, because the node's process has ended."""
+        """Delete a node's ``pid.json`` after its process has exited."""
         self._pid_file(name).unlink(missing_ok=True)
 
     def processes(self) -> dict[str, ProcessIdentity]:
-        """Return the last process of every node by name. This works even if ``cluster.json`` is damaged."""
+        """Return each node's most recent process by name. Works even if ``cluster.json`` is corrupt."""
         processes = {path.name: self.process(path.name) for path in sorted(self.path.glob("*/"))}
         return {name: process.identity for name, process in processes.items() if process is not None}
 
     def endpoints(self, record: ClusterRecord) -> Endpoints:
-        """Return how to reach the cluster. Raises CorruptState or ConfigError if its join files cannot be used."""
+        """Build the cluster's endpoints. Raises CorruptState or ConfigError if its join files are unusable."""
         credentials = join_file.read(self.newest_join_file(record))
         return Endpoints(
             tuple((node.name, node.address) for node in record.possible_members),
@@ -521,17 +519,17 @@ class ClusterDirectory:
 
 
 def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
-    """Delete a directory with its contents, except the files in `exclude` and their directories.
+    """Recursively delete a directory, except for the files in `exclude` and their parents.
 
-    Return the mount points in it: they are emptied, but cannot be deleted while they are mounted.
+    Return the paths that remain: excluded files, and mount points, which can only be emptied.
     """
     if path in exclude:
         return (path,)
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
         return ()
-    # A task may have removed the write permission of its directory. If the directory belongs to another user, chmod
-    # fails. Ignore this: deleting the files fails too, with a more useful error.
+    # A task may have made its directory read-only. If another user owns it, chmod fails, but the deletion below then
+    # raises a more useful error.
     with contextlib.suppress(PermissionError):
         path.chmod(0o700)
     remaining = tuple(entry for child in list(path.iterdir()) for entry in remove_tree(child, exclude))
@@ -547,24 +545,24 @@ def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
 
 
 def load_endpoints(cluster_name: str) -> Endpoints:
-    """Return how to reach a local cluster.
+    """Load a local cluster's endpoints.
 
     Raises:
-        CliError: it does not exist (exit code 3).
-        CorruptState, ConfigError: its record or its join files cannot be used.
+        CliError: the cluster does not exist (exit code 3).
+        CorruptState, ConfigError: its record or join files are unusable.
     """
     directory = ClusterDirectory(cluster_name)
     return directory.endpoints(directory.require())
 
 
 def local_nodes(cluster_name: str) -> tuple[NodeRecord, ...]:
-    """Return all nodes of a local cluster, including workers; none if there is no such cluster. Raises CorruptState."""
+    """Return a local cluster's members and workers, or nothing if it does not exist. Raises CorruptState."""
     record = ClusterDirectory(cluster_name).read() if cluster_name else None
     return () if record is None else record.nodes
 
 
 def cluster_names() -> tuple[str, ...]:
-    """Return the names of all local clusters of this user, also of damaged ones, in alphabetical order."""
+    """Return the sorted names of this user's local clusters, including corrupt ones."""
     try:
         names = [path.name for path in state_home().iterdir() if ClusterDirectory(path.name).exists()]
     except (FileNotFoundError, NotADirectoryError):
@@ -573,11 +571,11 @@ def cluster_names() -> tuple[str, ...]:
 
 
 def write_json(path: Path, value: Record) -> None:
-    """Replace a file by a record as JSON."""
+    """Atomically write a record as JSON."""
     replace_file(path, json.dumps(msgspec.to_builtins(value), indent=2) + "\n")
 
 
 def replace_file(path: Path, text: str) -> None:
-    """Replace a file completely or not at all. Only its owner can read it."""
+    """Atomically and durably replace a file, with owner-only permissions."""
     with replacing(path, mode=0o600, durable=True) as file:
         file.write(text.encode())

@@ -1,6 +1,6 @@
-"""The defaults of the command line: a settings file of the user, and environment variables.
+"""User defaults for the CLI, from environment variables and the configuration file.
 
-An option overrides the variable, which overrides the file ``$XDG_CONFIG_HOME/raftctl/config.toml``::
+Flags override environment variables, which override ``$XDG_CONFIG_HOME/raftctl/config.toml``::
 
     cluster = "test"
     output = "wide"
@@ -26,18 +26,18 @@ from raftd.base.bounded_read import decode, read_small
 from raftd.base.replacing import replacing
 
 SETTING_NAMES = ("cluster", "output", "timeout")
-"""The settings. Each can also be set with an environment variable, such as ``RAFTCTL_OUTPUT``."""
+"""Each setting has a matching environment variable, such as ``RAFTCTL_OUTPUT``."""
 
 
 class Setting(NamedTuple):
-    """The value of a setting, and where it comes from: a variable or the file."""
+    """A setting's value and its source: an environment variable name or a file path."""
 
     value: str
     source: str
 
 
 class TaskDefaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A table of the file: ``--cwd`` and ``--inherit-env`` for the cluster whose name or join file is its heading."""
+    """Per-cluster defaults for ``--cwd`` and ``--inherit-env``, in a table keyed by cluster name or join file."""
 
     cwd: str = ""
     inherit_env: tuple[str, ...] = ()
@@ -49,13 +49,13 @@ _TABLE_HINT = (
 
 
 def config_file() -> Path:
-    """Return the path of the settings file, which may not exist."""
+    """Return the configuration file's path, which need not exist."""
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     return Path(home) / "raftctl" / "config.toml"
 
 
 def get_setting(name: str) -> Setting | None:
-    """Return a setting; None if neither the variable nor the file has it. Raises UsageError if the file is invalid."""
+    """Look up a setting, or return None if it is unset. Raises UsageError if the configuration file is invalid."""
     variable = f"RAFTCTL_{name.upper()}"
     if value := os.environ.get(variable):
         return Setting(value, variable)
@@ -64,7 +64,7 @@ def get_setting(name: str) -> Setting | None:
 
 
 def task_defaults(cluster: str, join_file: str) -> TaskDefaults:
-    """Return the defaults for the cluster with this name or this join file. Either may be empty."""
+    """Return the task defaults for `join_file` or, if that is empty, for the named cluster."""
     for heading, table in read_file().items():
         path = os.path.realpath(os.path.expanduser(heading))
         if isinstance(table, TaskDefaults) and (
@@ -75,7 +75,7 @@ def task_defaults(cluster: str, join_file: str) -> TaskDefaults:
 
 
 def read_file() -> Mapping[str, Any]:
-    """Return the contents of the settings file; empty if there is none. Raises UsageError if it is invalid."""
+    """Parse the configuration file, treating a missing one as empty. Raises UsageError if it is invalid."""
     path = config_file()
     try:
         config = decode(read_small(path), dict[str, Any], toml=True)
@@ -100,7 +100,7 @@ def read_file() -> Mapping[str, Any]:
 
 
 def write_setting(name: str, value: str) -> None:
-    """Change a setting in the file; an empty value removes it. Other lines, such as comments, are kept."""
+    """Update a setting in the file, preserving comments and other lines. An empty value removes it."""
     path = config_file()
     lines = path.read_text(encoding="utf-8").splitlines() if read_file() or path.exists() else []
     new_lines = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]

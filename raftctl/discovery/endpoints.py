@@ -1,4 +1,4 @@
-"""`Endpoints`: the addresses, the token and the certificates of a cluster."""
+"""A cluster's addresses and credentials, and recovery hints for its nodes."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -8,30 +8,30 @@ from raftctl.base.text import pluralize
 from raftctl.discovery.target import Target
 
 DEFAULT_TIMEOUT_S = 10.0
-"""How long a client repeats a request if the caller chooses no timeout."""
+"""The default time limit for a request, including retries."""
 
 
 def local_start_hint(node: str) -> str:
-    """Return the command that starts a node which is down."""
+    """Return the command that starts a stopped local node."""
     return f"raftctl node start {node}"
 
 
 def remote_start_hint(node: str) -> str:
-    """Return what to do about a node of another machine that is down. ``raftctl`` cannot start it."""
+    """Return the hint for a stopped remote node, which ``raftctl`` cannot start."""
     return f"start {node} on its machine"
 
 
 NO_FILES = "without usable files"
-"""The state of a node that can never start again, because its files are missing or damaged."""
+"""The status label for a node that cannot restart because its store is missing or corrupt."""
 
 RUNNING_ON = "running on"
-"""The beginning of the state of a node whose process cannot be seen from here. The name of its machine follows."""
+"""The status label prefix for a node on another host or in another container. The host name follows."""
 
 WRONG_HOST_HINT = "run this command there, in the same container if the cluster was started in one"
 
 
 def lost_majority_hint(cluster: str) -> str:
-    """Return what to do if the files of a majority of a cluster's members are lost. They cannot be replaced then."""
+    """Return the recovery hint for when most members have lost their stores, which rules out replacing them."""
     return (
         f"raftctl cluster stop {cluster}, then write what is left to a backup: "
         f"raftctl cluster recover {cluster} --into FILE"
@@ -39,38 +39,35 @@ def lost_majority_hint(cluster: str) -> str:
 
 
 def failed_entry_hint(cluster: str) -> str:
-    """Return what to do if the members of a cluster are unable to apply an entry of the log."""
+    """Return the recovery hint for a log entry that the members fail to apply."""
     return f"{lost_majority_hint(cluster)} --accept-loss"
 
 
 def _noop(*_: str) -> None:
-    """Do nothing. The default of `Endpoints.save_leader`."""
+    """Do nothing."""
 
 
 class Endpoints(Record):
-    """The nodes of one cluster.
+    """The addresses and credentials needed to connect to a cluster.
 
     Attributes:
-        addresses: pairs of node name and ``host:port``; the name is empty if it is unknown (``--address``).
-        token: sent with every call as ``authorization: Bearer``. ``repr`` hides it.
-        certificates: the certificates of the cluster's signing keys. No call is sent to a node that they do not verify.
-        cluster: the cluster's name; empty if it is not a local cluster.
-        wake: returns the command to suggest for a node that does not answer, such as ``raftctl node start n1``.
-        absent: returns the nodes whose processes cannot answer now, by name, and why: ``down``, ``paused``,
-            `NO_FILES`, `RUNNING_ON`, or which entry they are unable to apply. Empty if this machine does not run the
-            nodes.
-        failed_entries: returns those of them that were unable to apply an entry, by name, with their errors.
-        state: the directory of the cluster's files; None if this machine does not run the nodes.
-        name_in_file: the cluster's name according to `join_file`.
-        own_node: the address and the store id of the node that runs this program as a task. A task may send its token
-            to this node, also if it is a worker.
-        last_leader: the address of the last leader that an earlier command has found, or empty. It is asked first.
-        save_leader: is called when the client closes, if the known leader has changed. It gets the new address, or an
-            empty string.
-        least_timeout_s: how long to repeat requests at least if the caller chooses no timeout, because an election can
-            take this long.
-        join_file: the join file that contains the addresses and the token; empty if they come from elsewhere.
-        find_again: reads the token and the certificates again, because ``cluster renew-key`` replaces them.
+        addresses: ``(node name, "host:port")`` pairs. The name is empty if unknown, as with ``--address``.
+        token: the bearer token sent with every RPC. Redacted in ``repr``.
+        certificates: the cluster's CA certificates. RPCs are sent only to nodes that they authenticate.
+        cluster: the local cluster's name, or empty for other clusters.
+        wake: returns the recovery hint for an unreachable node, such as ``raftctl node start n1``.
+        absent: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``, ``paused``,
+            `NO_FILES`, `RUNNING_ON` or the entry that they failed to apply.
+        failed_entries: returns the absent nodes that failed to apply an entry, mapped to their error messages.
+        state: the cluster's state directory, or None if the nodes do not run on this machine.
+        name_in_file: the cluster name recorded in `join_file`.
+        own_node: inside a task, the executing node's address and store id. The task may send its token to that node
+            even if it is a worker.
+        last_leader: the leader address cached by an earlier command, if any. It is tried first.
+        note_leader: called on close if the leader changed, with the new address or an empty string.
+        least_timeout_s: a lower bound on the default timeout, in seconds, for clusters with slow elections.
+        join_file: the join file that supplied the addresses and token, if any.
+        find_again: reloads the token and certificates, which ``cluster renew-key`` rotates.
     """
 
     addresses: tuple[tuple[str, str], ...]
@@ -91,21 +88,21 @@ class Endpoints(Record):
 
     @property
     def title(self) -> str:
-        """Return the cluster's name, or its addresses if it has none, and the number of nodes: ``'test', 3 nodes``."""
+        """The cluster's name (or addresses) and size, for display: ``'test', 3 nodes``."""
         label = repr(self.cluster) if self.cluster else ",".join(address for _, address in self.addresses)
         return f"{label}, {pluralize(len(self.addresses), 'node')}"
 
     @property
     def place(self) -> str:
-        """Return the cluster's name, or the address of a node if it has none."""
+        """The cluster's name, falling back to its first address."""
         return self.cluster or self.addresses[0][1]
 
     def timeout_s(self, chosen_s: float | None) -> float:
-        """Return how many seconds to repeat a request: `chosen_s`, or this cluster's default if it is None."""
+        """Return the request timeout in seconds: `chosen_s`, or this cluster's default if it is None."""
         return max(DEFAULT_TIMEOUT_S, self.least_timeout_s) if chosen_s is None else chosen_s
 
     def command(self, words: str) -> str:
-        """Return a command of ``raftctl`` for this cluster. `words` are its arguments, such as ``task list``."""
+        """Return a ``raftctl`` command line that runs `words`, such as ``task list``, against this cluster."""
         if self.join_file:
             target = Target(join_file=self.join_file)
         else:

@@ -1,4 +1,4 @@
-"""Finds the nodes, the token and the certificates of the cluster that a command line or a program names."""
+"""Resolves a target to the cluster's addresses, token and certificates."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from raftd.security import join_file
 def find_endpoints(
     cluster: str | Endpoints | None = None, address: str | None = None, token: str | None = None
 ) -> Endpoints:
-    """Return how to reach a cluster.
+    """Resolve the SDK's connection arguments to endpoints.
+
+    Without `cluster` and `address`, the order of precedence is RAFTCTL_ADDRESS (inside a task, the executing node),
+    RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the ``cluster use`` setting, and the local cluster ``default``.
 
     Args:
-        cluster: the name of a local cluster, or its endpoints, which are returned as they are.
-        address: ``@FILE`` for a join file, ``host:port,...`` to choose the nodes of a cluster, or both. If
-            ``cluster`` and ``address`` are None, this function looks for a cluster in this order: RAFTCTL_ADDRESS (in a
-            task, the address of the task's own node), RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the choice of ``cluster
-            use``, and the local cluster ``default``.
-        token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
+        cluster: a local cluster's name, or endpoints to return unchanged.
+        address: ``host:port,...`` for specific nodes, ``@FILE`` for a join file, or both concatenated.
+        token: overrides the bearer token from the local cluster, join file or task.
 
     Raises:
-        CliError: the chosen local cluster does not exist on this machine.
-        UsageError: an address or the token is not valid, or it is not known to which cluster an address belongs.
-        ConfigError, UnknownFormat: the join file cannot be used.
+        CliError: the local cluster does not exist.
+        UsageError: an address or the token is malformed, or an address belongs to no known cluster.
+        ConfigError, UnknownFormat: the join file is unusable.
     """
     if isinstance(cluster, Endpoints):
         if address is not None or token is not None:
@@ -82,23 +82,22 @@ def locate(target: Target) -> Endpoints:
 
 
 def _match_default_cluster(addresses: Sequence[str]) -> Endpoints | None:
-    """Return the default local cluster if all these addresses belong to its nodes; otherwise None."""
+    """Return the default local cluster's endpoints if it owns all the addresses, otherwise None."""
     try:
         name = resolve_cluster()
         is_match = {node.address for node in local_nodes(name)}.issuperset(addresses)
     except CliError:
-        # The addresses may belong to another cluster, which must work even if this one is broken.
+        # A broken default cluster must not block access to another one.
         return None
     return load_endpoints(name) if is_match else None
 
 
 def _from_task_environment(own_node: str, local: Endpoints | None) -> Endpoints:
-    """Return how a task reaches the cluster in which it runs.
+    """Build the endpoints with which a task connects to its own cluster.
 
     Args:
-        own_node: the value of RAFTCTL_OWN_NODE: the store id and the address of the task's node, and the path of the
-            certificates.
-        local: the cluster, if it is a local one.
+        own_node: RAFTCTL_OWN_NODE, which holds the executing node's store id, address and certificate path.
+        local: the cluster's endpoints, if it is a local cluster.
     """
     store_id, address, path = own_node.split(" ", 2)
     token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")

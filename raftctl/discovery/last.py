@@ -1,13 +1,10 @@
-"""State that commands share: the last submission of this terminal, and the last known leader.
+"""Best-effort state shared between commands: each terminal's ``last`` submission, and the cached leader address.
 
-The word ``last`` of the command line means this submission.
+A terminal is identified by its POSIX session. Every window, pane and SSH login has its own, and scripts without a
+terminal have one too. Session ids are pids and can be reused, so the key includes the session leader's start time.
 
-A terminal is recognized by its session: all processes that were started in it have the same one, and each window, pane
-and ssh login has its own. A script without a terminal has a session, too. The number of a session is the pid of its
-first process. Pids are used again, so the start time of this process belongs to the key.
-
-There is one small file for each terminal and cluster, in ``$XDG_STATE_HOME/raftctl/_last``. If it cannot be written or
-read, ``last`` means the last thing that the user has submitted anywhere.
+``$XDG_STATE_HOME/raftctl/_last`` holds one small file per session and cluster. If it is inaccessible, ``last`` falls
+back to the user's most recent submission from anywhere.
 """
 
 from __future__ import annotations
@@ -27,11 +24,11 @@ _LEADER_FILE = "_leader"
 
 
 def save_submission(cluster: str, task_id: str, request_id: str) -> None:
-    """Store what was submitted from this terminal: the id of its first task, and its request id.
+    """Record this session's latest submission.
 
     Args:
-        cluster: the name or the address of the cluster.
-        task_id: for a retry that has brought back tasks, also their range: ``t11,t12-t13``.
+        cluster: the cluster's name or address.
+        task_id: the first task's id. A retry appends the range of tasks that it requeued: ``t11,t12-t13``.
     """
     with contextlib.suppress(OSError, CliError):  # the task was accepted, so the command must not fail
         file = _session_path(cluster)
@@ -45,7 +42,7 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
 
 
 def load_submission(cluster: str) -> tuple[str, str]:
-    """Return the arguments of the last `save_submission` from this terminal; empty strings if there is none."""
+    """Return the task id and request id saved for this session, or empty strings."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         file = _session_path(cluster)
         if file is not None:
@@ -55,22 +52,22 @@ def load_submission(cluster: str) -> tuple[str, str]:
 
 
 def save_leader(address: str) -> None:
-    """Store the address of the leader, or an empty one. It is only a hint, so all clusters share one file."""
-    with contextlib.suppress(OSError, CliError):  # the hint is optional, so the command must not fail
+    """Cache the leader's address, or clear it with an empty string. It is only a hint, so clusters share one file."""
+    with contextlib.suppress(OSError, CliError):  # best effort
         state_home().mkdir(mode=0o700, parents=True, exist_ok=True)
         with replacing(state_home() / _LEADER_FILE) as stream:
             stream.write(address.encode())
 
 
 def load_leader() -> str:
-    """Return the argument of the last `save_leader`; empty if there is none. It can belong to another cluster."""
+    """Return the cached leader address, or an empty string. It may belong to another cluster."""
     with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
         return read_small(state_home() / _LEADER_FILE).decode()
     return ""
 
 
 def _session_path(cluster: str) -> Path | None:
-    """Return the file of this terminal. None if there is no session, or if this process belongs to a task."""
+    """Return this session's state file, or None without a session or inside a task."""
     session = os.getsid(0)
     if not session or "RAFTD_PRIORITY" in os.environ:
         return None
@@ -81,11 +78,11 @@ def _session_path(cluster: str) -> Path | None:
 
 
 def _remove_stale(directory: Path) -> None:
-    """Remove the files of terminals that were closed."""
+    """Delete the files of sessions whose leader has exited."""
     for file in directory.iterdir():
         try:
             os.kill(int(file.name.partition("-")[0]), 0)
         except (ProcessLookupError, ValueError):
             file.unlink(missing_ok=True)
         except PermissionError:
-            continue  # the process of another user: its pid was used again, and this file is removed later
+            continue  # another user's process reused the pid; a later sweep removes the file

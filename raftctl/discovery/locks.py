@@ -1,4 +1,4 @@
-"""Locks: only one command changes a local cluster at a time, and a node locks its data directory while it runs."""
+"""File locks that serialize changes to a local cluster and detect data directories in use."""
 
 import contextlib
 import errno
@@ -18,21 +18,21 @@ POLL_S = 0.05
 
 
 class LockTimeout(CliError):
-    """Another process holds the lock. Exit code 6."""
+    """Timed out waiting for another process to release the lock (exit code 6)."""
 
 
 @contextlib.contextmanager
 def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iterator[None]:
-    """Hold the lock of a cluster, so that only one command changes it at a time.
+    """Hold a cluster's exclusive lock. The kernel releases it if the process dies.
 
-    The lock file is not in the cluster's directory. Otherwise ``cluster down`` would delete the file while other
-    commands wait for the lock. The kernel releases the lock when the process ends.
+    The lock file lives outside the cluster directory, so that ``cluster down`` cannot delete it from under other
+    waiters.
 
     Args:
-        what: what is locked, for the error; by default the cluster.
+        subject: describes the locked resource in errors. Defaults to the cluster.
 
     Raises:
-        Busy: another process has held the lock for `timeout_s`; the message names it.
+        LockTimeout: the lock was not acquired within `timeout_s`. The message identifies the holder.
     """
     path = state_home() / ".locks" / cluster_name
     try:
@@ -47,8 +47,8 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
         ) from error
     try:
         _acquire(descriptor, subject or f"cluster {cluster_name!r}", time.monotonic() + timeout_s)
-        # Write this command into the lock file. If another command cannot get the lock, its error names this command.
-        # Ignore a full disk, because `cluster down` must work even then.
+        # Record the holder for other commands' timeout errors. This is best effort, because `cluster down` must work on
+        # a full disk.
         with contextlib.suppress(OSError):
             os.ftruncate(descriptor, 0)
             os.pwrite(descriptor, f"pid {os.getpid()} (raftctl {' '.join(sys.argv[1:4])})".encode(), 0)
@@ -81,18 +81,18 @@ def _acquire(descriptor: int, subject: str, deadline: float) -> None:
 
 @contextlib.contextmanager
 def try_lock(path: Path, operation: int) -> Iterator[bool]:
-    """Hold the lock of a data directory if that is possible. Yield False if another process holds it.
+    """Try to lock a data directory, yielding False if another process holds the lock.
 
     Args:
-        operation: ``fcntl.LOCK_EX``; or ``fcntl.LOCK_SH`` to look at the lock, which must take only a moment.
+        operation: ``fcntl.LOCK_EX``, or ``fcntl.LOCK_SH`` for a probe, which must be released promptly.
     """
     with contextlib.ExitStack() as stack:
         is_free = True
         try:
-            flags = os.O_RDWR if operation == fcntl.LOCK_EX else os.O_RDONLY  # NFS needs this
+            flags = os.O_RDWR if operation == fcntl.LOCK_EX else os.O_RDONLY  # required by NFS
             stack.callback(os.close, lock_file(str(path), flags, operation))
         except LockHeld:
             is_free = False
         except (OSError, LocksUnsupported):
-            pass  # the file is missing, or its disk is broken: no node can run without this lock
+            pass  # missing file or broken disk, so no node can be holding the lock
         yield is_free

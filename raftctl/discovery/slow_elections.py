@@ -1,12 +1,11 @@
-"""Clusters whose elections take seconds, so that people can watch them (``raftctl cluster up --slow``).
+"""Timing for ``raftctl cluster up --slow``, which makes elections slow enough to watch.
 
-Nodes hold back each message of an election for 0.4 s, so an election takes 1.6 s. If the leader does not answer, the
-others notice that after 4.5 to 8.7 s. So it takes up to 10.3 s until a new node leads, and twice as long if the first
-election fails. Leases and requests of clients must last longer than that.
+Each election message is delayed by 0.4 s, so an election takes 1.6 s. Followers detect a failed leader after 4.5 to 8.7
+s. Failover therefore takes up to 10.3 s, or twice that if the first election fails. Leases and client timeouts must
+outlast it.
 
-The election timeouts must also differ by much more than a message takes. Otherwise most elections would fail, because
-all nodes ask for votes at the same time. And a node that would vote for another one waits three ticks for the election,
-so three ticks must be longer than two messages.
+The election timeouts must be spread much wider than the message delay, or most elections would end in a split vote. A
+node that grants a pre-vote waits three ticks for the election, so three ticks must exceed two message delays.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ NODE_OPTIONS: Final = (
     "--election-ticks=15",
     "--vote-delay-ms=400",
 )
-"""Options of ``raftd run``."""
+"""Flags for ``raftd run``."""
 
 LEASE_MS: Final = 33_000
-"""The lease of a node. It is renewed after a third of this time, so at least 22 s are left when the leader is lost."""
+"""The lease duration. Renewal after a third of it leaves at least 22 s when the leader fails."""
 
 TIMEOUT_S: Final = 25.0
-"""How long clients repeat a request."""
+"""The client request timeout, including retries."""

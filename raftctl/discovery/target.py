@@ -1,4 +1,4 @@
-"""Which cluster a command line or a program means: by an option, an environment variable, or the user's default."""
+"""Target cluster selection from flags, environment variables and the user's default."""
 
 import os
 import re
@@ -12,9 +12,9 @@ from raftctl.errors import CliError, UsageError
 DEFAULT_CLUSTER = "default"
 
 NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
-"""The name of a local cluster, or of one of its nodes."""
+"""Matches valid local cluster and node names."""
 _ADDRESS_PATTERN = r"(?:\w+://)?([\w.-]+:\d+)/?"
-"""Finds the address in ``tcp://127.0.0.1:7411``, which clients of other clusters get as their first argument."""
+"""Matches an address such as ``tcp://127.0.0.1:7411``, which other schedulers' clients take as their first argument."""
 
 
 class Target(Record):
@@ -63,7 +63,7 @@ class Target(Record):
 
 
 def state_home() -> Path:
-    """Return the directory of all local clusters: ``$XDG_STATE_HOME/raftctl``."""
+    """Return the state directory for local clusters, ``$XDG_STATE_HOME/raftctl``."""
     try:
         return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftctl"
     except RuntimeError:
@@ -74,25 +74,25 @@ def state_home() -> Path:
 
 
 def default_join_file() -> str:
-    """Return RAFTCTL_JOIN_FILE, or else the join file of ``cluster use``; empty if neither applies."""
+    """Return the join file selected by RAFTCTL_JOIN_FILE or else by ``cluster use``, or an empty string."""
     if (file := os.environ.get("RAFTCTL_JOIN_FILE", "")) or os.environ.get("RAFTCTL_CLUSTER"):
         return file
     return default if is_path(default := default_cluster()) else ""
 
 
 def is_path(cluster: str) -> bool:
-    """Return whether the value of ``cluster use`` is the path of a join file, and not a name."""
+    """Return whether a ``cluster use`` value is a join file path rather than a cluster name."""
     return "/" in cluster or cluster.endswith(".join")
 
 
 def find_override_variable() -> str:
-    """Return the variable that overrides ``cluster use``; empty if none is set."""
+    """Return the name of the environment variable that overrides ``cluster use``, or an empty string."""
     return next(filter(os.environ.get, ("RAFTCTL_ADDRESS", "RAFTCTL_JOIN_FILE", "RAFTCTL_CLUSTER")), "")
 
 
 def resolve_cluster(name: str | None = None) -> str:
-    """Return `name`, or the name of the default cluster if it is None. Raises UsageError if the name is not valid."""
-    # Refuse an empty name, instead of using the default: it usually comes from a shell variable that is not set.
+    """Return `name`, or the default cluster's name if it is None. Raises UsageError for an invalid name."""
+    # An empty name usually comes from an unset shell variable, so it must not select the default.
     if name is None:
         name = default_cluster()
     validate_cluster_name(name)
@@ -100,13 +100,13 @@ def resolve_cluster(name: str | None = None) -> str:
 
 
 def default_cluster() -> str:
-    """Return the name of the cluster that commands use if they name none. It may not exist."""
+    """Return the default cluster's name. The cluster need not exist."""
     setting = defaults.get_setting("cluster")
     return DEFAULT_CLUSTER if setting is None else setting.value
 
 
 def validate_cluster_name(name: str) -> None:
-    """Raise UsageError if a name is not valid. Valid names can be directory names on every system."""
+    """Raise UsageError unless `name` is a valid cluster name, and thus a portable directory name."""
     if not re.fullmatch(NAME_PATTERN, name):
         if address := re.fullmatch(_ADDRESS_PATTERN, name):
             raise UsageError(
