@@ -19,10 +19,10 @@ from raftd.tasks.main_program import load
 CLIENT = """
 import sys
 from msgspec import msgpack
-from raftctl.client.program.main_program import MAIN
+from raftctl.client.program.main_program import MAIN_TRACKER
 from raftctl.client.pickling import dump_call
 from raftd.tasks.surroundings import Surroundings
-found = Surroundings(main=MAIN.refresh(), path=tuple(sys.path))
+found = Surroundings(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
 sys.stdout.buffer.write(msgpack.encode((found, dump_call(function, (), {}))))
 """
 
