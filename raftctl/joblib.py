@@ -32,7 +32,7 @@ except ModuleNotFoundError as missing:
     ) from None
 
 Batch = Callable[[], Any]
-_WHERE = ("cluster", "address", "token")
+_TARGET_OPTIONS = ("cluster", "address", "token")
 
 
 class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
@@ -48,8 +48,8 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        where = {name: value for name, value in self.backend_kwargs.items() if name in _WHERE}
-        with raftctl.Client(**where) as client:
+        target = {name: value for name, value in self.backend_kwargs.items() if name in _TARGET_OPTIONS}
+        with raftctl.Client(**target) as client:
             slots = sum(node.slots for node in client.status().nodes if node.health == "up")
         return max(1, slots + 1 + (n_jobs or -1))
 
@@ -57,9 +57,9 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         """Prepare for a call of `Parallel`. Ignores the hints that are for pools of processes on one machine."""
         if parallel is not self.parallel:
             # All `Parallel` objects under one `parallel_config` get the same backend, but each needs its own executor.
-            own = copy.copy(self)
-            own.parallel = parallel
-            raise FallbackToBackend(own)
+            backend = copy.copy(self)
+            backend.parallel = parallel
+            raise FallbackToBackend(backend)
         count = self.effective_n_jobs(n_jobs)
         self._options: dict[str, Any] = {
             "max_workers": None if n_jobs == -1 else count,

@@ -44,7 +44,7 @@ from raftd.scheduler.state.resources import new_needs
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-ChangeRequest = TypeVar("ChangeRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
+UpdateRequest = TypeVar("UpdateRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 
 MAX_CONCURRENT_READS = 16
 PURGE_BATCH_SIZE = 2_000  # how many records one request deletes at most
@@ -77,7 +77,7 @@ class AsyncClient(Caller, FileTransfers):
         self._connection = connection = Connection(endpoints, timeout_s, unreachable_timeout_s, max_in_flight)
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
-        FileTransfers.__init__(self, self._sender, connection.driver.heard, connection.keepalive)
+        FileTransfers.__init__(self, self._sender, connection.driver.on_contact, connection.keepalive)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
         self.heading = endpoints.cluster or endpoints.name_in_file  # the same, but also from a join file
@@ -100,7 +100,7 @@ class AsyncClient(Caller, FileTransfers):
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
-    async def submit(self, submission: m.Submission, *others: Never) -> m.Accepted:
+    async def submit(self, submission: m.Submission, *extra_args: Never) -> m.Accepted:
         """Submit one task, or one array of tasks; return its id or ids.
 
         Submissions that are made at the same time share one request and one log entry. Logs a warning if an array has
@@ -111,8 +111,8 @@ class AsyncClient(Caller, FileTransfers):
             Unavailable: no answer came in time. The task may still be accepted: to submit it again safely, use the
                 same `request_id`.
         """
-        if others:  # as in `RaftExecutor.submit`, where a function and its arguments follow
-            raise wire.submission_type_error(submission, *others)
+        if extra_args:  # as in `RaftExecutor.submit`, where a function and its arguments follow
+            raise wire.submission_type_error(submission, *extra_args)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
@@ -138,31 +138,33 @@ class AsyncClient(Caller, FileTransfers):
         try:
             if blobs:
                 await connection.blobs.store(blobs)
-            answers = await connection.driver.submit(messages, timeout_s)
-            if blobs and errors.BlobNotFound in map(type, answers):  # the environment may be lost
-                connection.blobs.forget(blobs)
+            outcomes = await connection.driver.submit(messages, timeout_s)
+            if blobs and errors.BlobNotFound in map(type, outcomes):  # the environment may be lost
+                connection.blobs.invalidate(blobs)
                 await connection.blobs.store(blobs)
-                refused = {
-                    at: one for at, one in enumerate(messages) if type(answers[at]) is errors.BlobNotFound
+                rejected = {
+                    index: message
+                    for index, message in enumerate(messages)
+                    if type(outcomes[index]) is errors.BlobNotFound
                 }
-                again = await connection.driver.submit(refused.values(), timeout_s)
-                for at, answer in zip(refused, again, strict=True):
-                    answers[at] = answer
+                retried = await connection.driver.submit(rejected.values(), timeout_s)
+                for index, outcome in zip(rejected, retried, strict=True):
+                    outcomes[index] = outcome
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         for position in sorted(invalid):
-            answers.insert(position, invalid[position])
+            outcomes.insert(position, invalid[position])
         if connection.keepalive.unsubmitted:
-            for submission, answer in zip(submissions, answers, strict=True):
-                if isinstance(answer, m.Accepted):
+            for submission, outcome in zip(submissions, outcomes, strict=True):
+                if isinstance(outcome, m.Accepted):
                     connection.keepalive.mark_submitted(submission.files.values())
-        for answer in reversed(answers):
-            if isinstance(answer, m.Accepted):
-                connection.record_last(answer)
+        for outcome in reversed(outcomes):
+            if isinstance(outcome, m.Accepted):
+                connection.record_last(outcome)
                 if submissions[-1].complete_output:  # the caller is going to read the output
                     self._router.connect_output()
                 break
-        return answers
+        return outcomes
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:
         """Submit tasks that depend on each other as one job: all of them or none. Raises the errors of `submit`."""
@@ -170,23 +172,25 @@ class AsyncClient(Caller, FileTransfers):
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
-        blobs, failed = self._connection.runtime_env.add_to_all(
+        blobs, failures = self._connection.runtime_env.add_to_all(
             messages, [task.submission for task in graph.tasks]
         )
-        for error in failed.values():
+        for error in failures.values():
             raise error
-        self._connection.blobs.forget(blobs)  # they may be lost, and a graph is too large to send it twice
+        self._connection.blobs.invalidate(
+            blobs
+        )  # they may be lost, and a graph is too large to send it twice
         try:
             await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
-        answer = await self._sender.call(
+        response = await self._sender.call(
             lambda s: s.scheduler.SubmitGraph,
             request,
             timeout_s,
             lambda request: set_request_age(request.graph),
         )
-        accepted = wire.unwrap_reply(answer.reply)
+        accepted = wire.unwrap_reply(response.reply)
         self._connection.keepalive.mark_submitted(
             digest for task in graph.tasks for digest in task.submission.files.values()
         )
@@ -217,12 +221,12 @@ class AsyncClient(Caller, FileTransfers):
             item.job_id = ident
         else:
             item.task_id = ident
-        answer = await self._sender.call(
+        response = await self._sender.call(
             lambda s: s.scheduler.Retry,
             pb.RetryRequest(items=[item]),
             before_send=lambda request: set_request_age(request.items[0]),
         )
-        return self._connection.record_last(wire.unwrap_reply(answer.replies[0]))
+        return self._connection.record_last(wire.unwrap_reply(response.replies[0]))
 
     async def purge(
         self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
@@ -239,28 +243,31 @@ class AsyncClient(Caller, FileTransfers):
             task_ids[start : start + PURGE_BATCH_SIZE] for start in range(0, len(task_ids), PURGE_BATCH_SIZE)
         ]
         parts += [[ident] for ident in ids if is_job(ident)]
-        numbers = [wire.encode_state(state) for state in states]
-        done = [
-            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=numbers))
+        wire_states = [wire.encode_state(state) for state in states]
+        results = [
+            await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=wire_states))
             for part in parts or [[]]
         ]
-        return m.Purged(sum(one.count for one in done), tuple(why for one in done for why in one.refused))
+        return m.Purged(
+            sum(batch.count for batch in results),
+            tuple(error for batch in results for error in batch.refused),
+        )
 
     async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
         """Repeat a request for some tasks, one job or an age until nothing of it is left."""
-        count, age_ms, began_s = 0, request.older_than_ms, time.monotonic()
+        count, age_ms, started_s = 0, request.older_than_ms, time.monotonic()
         while True:
-            answer = await self._sender.call_once(
+            response = await self._sender.call_once(
                 lambda s: s.scheduler.Purge, request, hint="raftctl task list"
             )
-            purged = wire.decode_purged(answer)
+            purged = wire.decode_purged(response)
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.refused):
                 return m.Purged(count, ())  # the job was deleted with its last task
             count += purged.count
             if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
                 return m.Purged(count, purged.refused)
             if not request.ids:  # leave out tasks that have ended meanwhile, or the loop might never end
-                request.older_than_ms = age_ms + round((time.monotonic() - began_s) * 1000)
+                request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
     async def cancel(self, *work: str | Future[Any]) -> list[m.Affected]:
         """Cancel tasks, jobs and calls; return for each how many tasks were cancelled.
@@ -276,17 +283,17 @@ class AsyncClient(Caller, FileTransfers):
         """
 
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
-            answer = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
-            return map(wire.decode_affected, answer.replies)
+            response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
+            return map(wire.decode_affected, response.replies)
 
-        words = [one if isinstance(one, str) else one.task_id for one in work]
+        targets = [item if isinstance(item, str) else item.task_id for item in work]
         unsent = {
-            id(one): [m.Affected("", m.TaskState.CANCELLED, int(one.cancel()), None)]
-            for one in work
-            if not isinstance(one, str) and one.task_id is None
+            id(item): [m.Affected("", m.TaskState.CANCELLED, int(item.cancel()), None)]
+            for item in work
+            if not isinstance(item, str) and item.task_id is None
         }
-        replies = iter(await selectors.cancel(self, [one for one in words if one is not None], send))
-        return [reply for one in work for reply in unsent.get(id(one)) or next(replies)]
+        replies = iter(await selectors.cancel(self, [item for item in targets if item is not None], send))
+        return [reply for item in work for reply in unsent.get(id(item)) or next(replies)]
 
     async def set_priority(self, *ids: str, priority: int) -> list[m.Affected]:
         """Change the priority of tasks and jobs that have not ended. Return for each how many tasks were changed.
@@ -304,28 +311,28 @@ class AsyncClient(Caller, FileTransfers):
             request = pb.SetPriorityRequest(priority=priority)
         except ValueError as error:
             raise errors.InvalidRequest(f"{priority} is not a possible priority: {error}") from None
-        return await self._change(lambda s: s.scheduler.SetPriority, request, ids)
+        return await self._update(lambda s: s.scheduler.SetPriority, request, ids)
 
     async def pause(self, *ids: str) -> list[m.Affected]:
         """Pause tasks, jobs and schedules. Return for each how many of its tasks have not ended.
 
         Within a moment, no further task starts. Running tasks go on. A schedule skips its times.
         """
-        return await self._change(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=True), ids)
+        return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=True), ids)
 
     async def resume(self, *ids: str) -> list[m.Affected]:
         """End the pause of tasks, jobs and schedules. Return for each how many of its tasks have not ended."""
-        return await self._change(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
+        return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
 
-    async def _change(
-        self, pick: UnaryRpc[ChangeRequest, Any], request: ChangeRequest, words: Iterable[str]
+    async def _update(
+        self, rpc: UnaryRpc[UpdateRequest, Any], request: UpdateRequest, targets: Iterable[str]
     ) -> list[m.Affected]:
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
             request.ids[:] = ids
-            answer = await self._sender.call_once(pick, request, hint="raftctl task list")
-            return map(wire.decode_affected, answer.replies)
+            response = await self._sender.call_once(rpc, request, hint="raftctl task list")
+            return map(wire.decode_affected, response.replies)
 
-        return await selectors.apply_to(self, words, send)
+        return await selectors.apply_to(self, targets, send)
 
     async def signal(self, task_id: str, name: str) -> None:
         """Send a signal to the program of a running `shell` task, and to the processes that it has started.
@@ -349,15 +356,17 @@ class AsyncClient(Caller, FileTransfers):
 
         Call this again after the returned number of seconds. Otherwise the cluster cancels the program's tasks.
         """
-        answer = await self._sender.call(lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client))
-        return answer.timeout_ms / 4000  # four calls in each timeout, because some of them may get lost
+        response = await self._sender.call(
+            lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client)
+        )
+        return response.timeout_ms / 4000  # four calls in each timeout, because some of them may get lost
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
     async def whoami(self) -> m.WhoAmI:
         """Return the role of this client, and the owner of the tasks that it submits."""
-        answer = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
-        return m.WhoAmI(answer.role, answer.owner)
+        response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
+        return m.WhoAmI(response.role, response.owner)
 
     async def task(self, task_id: str, *, stale: bool = False) -> m.Task:
         """Return a task with its attempts.
@@ -369,30 +378,30 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             TaskNotFound: there is no such task, or the cluster has forgotten it.
         """
-        return (await self._task_at(task_id, stale=stale))[0]
+        return (await self._read_task(task_id, stale=stale))[0]
 
-    async def _task_at(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
+    async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
-        answer = await self._sender.call(lambda s: s.scheduler.Get, request)
+        response = await self._sender.call(lambda s: s.scheduler.Get, request)
         return wire.decode_task(
-            answer.task, wire.READ_INFO.from_message(answer.read)
-        ), answer.read.applied_index
+            response.task, wire.READ_INFO.from_message(response.read)
+        ), response.read.applied_index
 
-    async def _tasks_at(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
+    async def _read_tasks(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
         if job_id:
             request = pb.ListRequest(job_id=job_id, as_submitted=True)
             pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.List, request)]
             tasks = [task for page in pages for task in wire.decode_tasks(page)]
             return tasks, min(page.read.applied_index for page in pages)
-        limit = asyncio.Semaphore(MAX_CONCURRENT_READS)
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
 
-        async def one(task_id: str) -> tuple[m.Task, int]:
-            async with limit:
-                return await self._task_at(task_id)
+        async def read_task(task_id: str) -> tuple[m.Task, int]:
+            async with semaphore:
+                return await self._read_task(task_id)
 
-        found = await asyncio.gather(*(one(task_id) for task_id in task_ids))
-        return [task for task, _ in found], min((index for _, index in found), default=0)
+        results = await asyncio.gather(*(read_task(task_id) for task_id in task_ids))
+        return [task for task, _ in results], min((index for _, index in results), default=0)
 
     async def job(self, job_id: str, *, stale: bool = False) -> m.Job:
         """Return a job.
@@ -404,13 +413,13 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             JobNotFound: there is no such job, or the cluster has forgotten it.
         """
-        return (await self._job_at(job_id, stale=stale))[0]
+        return (await self._read_job(job_id, stale=stale))[0]
 
     async def reused_tasks(self, job_id: str, *, stale: bool = False) -> dict[str, int | None]:
         """Return the earlier tasks that a job of ``--resume`` or of a retry reuses, with their indexes in it."""
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
-        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return {one.task_id: one.index if one.HasField("index") else None for one in answer.reused}
+        response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
+        return {task.task_id: task.index if task.HasField("index") else None for task in response.reused}
 
     async def current_task_ids(self, job_id: str, *, stale: bool = False) -> tuple[str, ...]:
         """Return the tasks of a job and those that it reuses, each replaced by its newest retry.
@@ -418,16 +427,16 @@ class AsyncClient(Caller, FileTransfers):
         They are in the order of their indexes. A task whose record was deleted is included, but may be out of order.
         """
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
-        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
+        response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         return (
-            tuple(f"t{number}" for number in answer.task_ids)
-            or wire.decode_job(answer.job, answer.read).task_ids
+            tuple(f"t{number}" for number in response.task_ids)
+            or wire.decode_job(response.job, response.read).task_ids
         )
 
-    async def _job_at(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
+    async def _read_job(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
-        answer = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return wire.decode_job(answer.job, answer.read), answer.read.applied_index
+        response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
+        return wire.decode_job(response.job, response.read), response.read.applied_index
 
     async def jobs(
         self,
@@ -568,9 +577,9 @@ class AsyncClient(Caller, FileTransfers):
             stale: do not ask the leader.
             leader_timeout_s: how long to wait for an election if there is no leader, in seconds.
         """
-        limit_s = self._sender.resolve_timeout(timeout_s)
+        timeout_s = self._sender.resolve_timeout(timeout_s)
         return await view_cluster(
-            self._router, limit_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
+            self._router, timeout_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
         )
 
     # --- follow -------------------------------------------------------------------------------------------------------
@@ -626,54 +635,60 @@ class AsyncClient(Caller, FileTransfers):
             WaitTimedOut: not all have ended in time; they continue.
             TaskNotFound, JobNotFound, UnknownName: one of them does not exist.
         """
-        words = [task_ids] if isinstance(task_ids, str) else list(task_ids)
+        targets = [task_ids] if isinstance(task_ids, str) else list(task_ids)
 
-        async def wait_tasks(given: Iterable[str]) -> list[m.Task]:
+        async def wait_tasks(raw_ids: Iterable[str]) -> list[m.Task]:
             ids, read = (
-                [wire.canonical_id(task_id, "t") for task_id in given],
-                partial(self._tasks_at, job_id),
+                [wire.canonical_id(task_id, "t") for task_id in raw_ids],
+                partial(self._read_tasks, job_id),
             )
-            ended = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
-            return [ended[task_id] for task_id in ids if task_id in ended]
+            finished = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
+            return [finished[task_id] for task_id in ids if task_id in finished]
 
         try:
             async with asyncio.timeout(timeout_s):
-                if all(map(is_task_id, words)):
-                    return await wait_tasks(words)
+                if all(map(is_task_id, targets)):
+                    return await wait_tasks(targets)
                 if job_id:
                     raise errors.InvalidRequest(
                         "with job_id, wait takes only ids of tasks", "leave out job_id"
                     )
-                awaited = selectors.WaitSet(self, await selectors.resolve(self, words, runs=True))
-                found: dict[str, list[m.Task]] = {}
-                while ids := await awaited.next():
-                    found |= {task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))}
-                    found |= {
-                        ident: await self._ended_tasks(ident, on_ended) for ident in ids if is_job(ident)
+                wait_set = selectors.WaitSet(self, await selectors.resolve(self, targets, runs=True))
+                tasks_by_id: dict[str, list[m.Task]] = {}
+                while ids := await wait_set.next():
+                    tasks_by_id |= {
+                        task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))
+                    }
+                    tasks_by_id |= {
+                        ident: await self._wait_job_tasks(ident, on_ended) for ident in ids if is_job(ident)
                     }
         except TimeoutError:
-            what = words[0] if len(words) == 1 else f"{len(words)} tasks"
+            subject = targets[0] if len(targets) == 1 else f"{len(targets)} tasks"
             raise errors.WaitTimedOut(
-                f"{what} did not end within {timeout_s:g} s", f"raftctl wait {words[0]}"
+                f"{subject} did not end within {timeout_s:g} s", f"raftctl wait {targets[0]}"
             ) from None
-        return list({task.task_id: task for ident in awaited.counted for task in found[ident]}.values())
+        return list(
+            {task.task_id: task for ident in wait_set.counted for task in tasks_by_id[ident]}.values()
+        )
 
-    async def _ended_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
+    async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
         """Wait for a job, and return its tasks in the order of their indexes."""
         while True:  # a retry can begin between the requests
             job = await self.wait_job(job_id)
             ids = await self.current_task_ids(job_id)
-            found = {task.task_id: task async for task in self.tasks(job_id=job_id)}
-            if found.keys() <= set(ids) and all(task.state.terminal for task in found.values()):
+            tasks_by_id = {task.task_id: task async for task in self.tasks(job_id=job_id)}
+            if tasks_by_id.keys() <= set(ids) and all(task.state.terminal for task in tasks_by_id.values()):
                 break
-        if len(found) < job.total:  # a shorter list could look like a success
-            message = f"{job_id} has ended, but the cluster keeps only {len(found)} of its {job.total} tasks"
+        if len(tasks_by_id) < job.total:  # a shorter list could look like a success
+            message = (
+                f"{job_id} has ended, but the cluster keeps only {len(tasks_by_id)} of its {job.total} tasks"
+            )
             message += f": the others were never created, {errors.EVICTED}"
             raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
         if on_ended is not None:
-            for task in found.values():
+            for task in tasks_by_id.values():
                 on_ended(task)
-        return [found[task_id] for task_id in ids]
+        return [tasks_by_id[task_id] for task_id in ids]
 
     async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
         """Wait until all tasks of a job have ended, with retries and reused tasks; return the job.
@@ -689,7 +704,7 @@ class AsyncClient(Caller, FileTransfers):
         job_id = wire.canonical_id(job_id, "j")
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._watcher.wait_job(job_id, partial(self._job_at, job_id))
+                return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
         except TimeoutError:
             raise errors.WaitTimedOut(
                 f"{job_id} did not end within {timeout_s:g} s", f"raftctl wait {job_id}"
@@ -714,22 +729,22 @@ class AsyncClient(Caller, FileTransfers):
                 f"{task} is a job, and each of its tasks has its own result",
                 f"[client.result(task) for task in client.wait({task!r})]",
             )
-        found = await self.task(task) if isinstance(task, str) else task
-        wire.reject_hidden(found)
-        if not found.state.terminal:
-            [found] = await self.wait([found.task_id], timeout_s=timeout_s)
-        if found.state is not m.TaskState.SUCCEEDED:
-            because = f": {found.reason}" if found.reason else ""
+        record = await self.task(task) if isinstance(task, str) else task
+        wire.reject_hidden(record)
+        if not record.state.terminal:
+            [record] = await self.wait([record.task_id], timeout_s=timeout_s)
+        if record.state is not m.TaskState.SUCCEEDED:
+            suffix = f": {record.reason}" if record.reason else ""
             raise errors.TaskFailed(
-                f"{found.task_id} {found.state}{because}", f"raftctl logs {found.task_id}"
+                f"{record.task_id} {record.state}{suffix}", f"raftctl logs {record.task_id}"
             )
-        if found.result is None:
+        if record.result is None:
             return b""
-        if found.result.blob is not None:
-            blob = found.result.blob
-            with task_error_context(found.task_id):
+        if record.result.blob is not None:
+            blob = record.result.blob
+            with task_error_context(record.task_id):
                 return await self.blob_get(blob.digest, size_bytes=blob.size_bytes)
-        return found.result.inline or b""
+        return record.result.inline or b""
 
     def logs(
         self,
@@ -798,8 +813,8 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             WaitTimedOut: not all have ended in time; they continue.
         """
-        ended = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
-        return collect_results(ended, return_exceptions=return_exceptions)
+        done = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
+        return collect_results(done, return_exceptions=return_exceptions)
 
     def as_completed(
         self, futures: Iterable[Future[T]], *, timeout_s: float | None = None

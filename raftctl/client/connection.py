@@ -95,7 +95,7 @@ class Connection:
         await self.router.close()
 
     def _on_transfer_progress(self) -> None:
-        self.driver.heard()
+        self.driver.on_contact()
 
     def _record_call(self, call: Call, end: pb.TaskEnd) -> None:
         self._last = end.task_id, end.request_id

@@ -146,13 +146,13 @@ class RaftExecutor(concurrent.futures.Executor):
         if mp_context is not None and not hasattr(mp_context, "get_start_method"):
             raise TypeError("mp_context must be a context; try: multiprocessing.get_context('spawn')")
         endpoints = find_endpoints(cluster, address, token)
-        chosen: dict[str, Any] = dict(options)
+        call_options: dict[str, Any] = dict(options)
         imports_main = _imports_main(mp_context)
         if imports_main or initializer is not None:
-            chosen["setup"] = ExecutorSetup(imports_main, initializer, initargs)
+            call_options["setup"] = ExecutorSetup(imports_main, initializer, initargs)
         if cancel_on_disconnect:
-            chosen["client"] = os.urandom(8).hex()
-        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, chosen)
+            call_options["client"] = os.urandom(8).hex()
+        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, call_options)
         self._workers = max_workers
         # When the executor is garbage collected, close its client as soon as the running calls have ended.
         weakref.finalize(self, self._pool.shut_down).atexit = False
@@ -187,7 +187,7 @@ class RaftExecutor(concurrent.futures.Executor):
         timeout: float | None = None,
         chunksize: int | None = None,
         progress: bool = False,
-        **further: Any,
+        **kwargs: Any,
     ) -> Iterator[T]:
         """Yield ``fn(*arguments)`` for each tuple of ``zip(*iterables)``, in that order.
 
@@ -211,41 +211,41 @@ class RaftExecutor(concurrent.futures.Executor):
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if chunksize is None or chunksize == 1:
-            return self._map(fn, iterables, timeout, further, progress=progress, may_share=chunksize is None)
+            return self._map(fn, iterables, timeout, kwargs, progress=progress, auto_chunk=chunksize is None)
         rows = zip(*iterables, strict=False)
         chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
-        each = EachRow(fn, function_name(fn))
-        return _flattened(self._map(each, [chunks], timeout, further, progress=progress, may_share=False))
+        chunk_fn = EachRow(fn, function_name(fn))
+        return _flatten(self._map(chunk_fn, [chunks], timeout, kwargs, progress=progress, auto_chunk=False))
 
     def _map(
         self,
         fn: Callable[..., T],
         iterables: Sequence[Iterable[Any]],
         timeout: float | None,
-        further: dict[str, Any],
+        kwargs: dict[str, Any],
         *,
         progress: bool,
-        may_share: bool,
+        auto_chunk: bool,
     ) -> Generator[T]:
         # A subclass with its own `submit` must see each call, as in other executors.
-        is_plain = type(self).submit is RaftExecutor.submit
-        if is_plain and self._pool.is_named and all(value is None for value in further.values()):
-            until_s = None if timeout is None else time.monotonic() + timeout
+        has_default_submit = type(self).submit is RaftExecutor.submit
+        if has_default_submit and self._pool.is_named and all(value is None for value in kwargs.values()):
+            deadline_s = None if timeout is None else time.monotonic() + timeout
             rows = self._pool.submitter.prepare_map(fn, zip(*iterables, strict=False))
             if isinstance(rows, NamedMap):
                 futures = self._pool.submit_job(rows, timeout)
-                results = _results_of(rows, futures[::-1], until_s)
+                results = _iter_results(rows, futures[::-1], deadline_s)
                 return iter_with_progress(results, CallProgress(futures)) if progress else results
             iterables = list(zip(*rows, strict=True))
         with self._pool.submitter.batch():
-            chunks = self._pool.chunks(fn) if may_share and is_plain else None
-            mapping = _Mapping(self, self._pool, chunks, progress)
+            chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
+            adapter = _MapAdapter(self, self._pool, chunker, progress)
             try:
-                results = mapping.kept_with(mapping.map(fn, *iterables, timeout=timeout, **further))
+                results = adapter.retain_during(adapter.map(fn, *iterables, timeout=timeout, **kwargs))
             finally:
-                if chunks is not None:
-                    chunks.flush()
-        return iter_with_progress(results, CallProgress(mapping.take_futures())) if progress else results
+                if chunker is not None:
+                    chunker.flush()
+        return iter_with_progress(results, CallProgress(adapter.take_futures())) if progress else results
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls.
@@ -272,24 +272,24 @@ class RaftExecutor(concurrent.futures.Executor):
             self.shutdown()
 
 
-class _Mapping(concurrent.futures.Executor):
+class _MapAdapter(concurrent.futures.Executor):
     """Submits the calls of one ``Executor.map``, in chunks if possible. Can record the futures, which ``map`` hides."""
 
     def __init__(
-        self, executor: RaftExecutor, pool: _Pool, chunks: ChunkDriver | None, is_recording: bool
+        self, executor: RaftExecutor, pool: _Pool, chunker: ChunkDriver | None, is_recording: bool
     ) -> None:
         self._executor = executor
         self._pool = pool
-        self._chunks = chunks
+        self._chunker = chunker
         self._futures: list[Any] | None = [] if is_recording else None
 
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T]
-        if self._chunks is not None and (member := self._chunks.member(args)) is not None:
-            future = self._pool.admit(member)
-            self._chunks.add(member)
+        if self._chunker is not None and (chunked := self._chunker.create_future(args)) is not None:
+            future = self._pool.track(chunked)
+            self._chunker.add(chunked)
         else:
             future = self._executor.submit(fn, *args, **kwargs)
         if self._futures is not None:
@@ -301,7 +301,7 @@ class _Mapping(concurrent.futures.Executor):
         futures, self._futures = self._futures or [], None
         return futures
 
-    def kept_with(self, results: Iterator[T]) -> Generator[T]:
+    def retain_during(self, results: Iterator[T]) -> Generator[T]:
         """Yield the results of ``map``, and keep this object until then.
 
         With ``buffersize``, ``map`` submits calls while the caller iterates. It stops when its executor is deleted.
@@ -309,16 +309,18 @@ class _Mapping(concurrent.futures.Executor):
         yield from results
 
 
-def _results_of(job: NamedMap, last_first: list[Future[Any]], until_s: float | None) -> Generator[Any]:
+def _iter_results(
+    job: NamedMap, reversed_futures: list[Future[Any]], deadline_s: float | None
+) -> Generator[Any]:
     """Yield the results of a named map. Like ``Executor.map``, cancel the rest if the iteration ends early."""
     try:
-        while last_first:
-            yield last_first.pop().result(None if until_s is None else until_s - time.monotonic())
+        while reversed_futures:
+            yield reversed_futures.pop().result(None if deadline_s is None else deadline_s - time.monotonic())
     finally:
         job.cancel()
 
 
-def _flattened(chunks: Generator[list[T]]) -> Iterator[T]:
+def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
     with contextlib.closing(chunks):  # this cancels the chunks whose results will not be read
         for chunk in chunks:
             yield from chunk
@@ -348,46 +350,46 @@ class _Pool:
         except BaseException:
             self._client.close()
             raise
-        self._connection.driver.on_lost = self._break
-        self._changed = threading.Condition()
-        self._under_way: set[Future[Any]] = set()
+        self._connection.driver.on_lost = self._mark_broken
+        self._condition = threading.Condition()
+        self._pending: set[Future[Any]] = set()
         self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
         self.is_named = bool(options.get("name"))
-        self._shut = False
+        self._is_shut_down = False
         self._setup: ExecutorSetup | None = options.get("setup")
         self._was_used = False
-        self._broken: BaseException | None = None
-        self._closing: threading.Thread | None = None
+        self._error: BaseException | None = None
+        self._closer: threading.Thread | None = None
         self._interrupted = False
         self._client_id: str = options.get("client", "")
-        self._reporting: threading.Thread | None = None
-        self._ended = threading.Event()
+        self._keepalive_thread: threading.Thread | None = None
+        self._stop_keepalive = threading.Event()
         _pools.add(self)
 
     def __str__(self) -> str:
-        with self._changed:
-            futures = list(self._under_way)
+        with self._condition:
+            futures = list(self._pending)
         running = sum(future.running() for future in futures)
-        end = ", broken" if self._broken else ", shut down" if self._shut else ""
-        return f"{self._endpoints.title}: {running} running, {len(futures) - running} waiting{end}"
+        state = ", broken" if self._error else ", shut down" if self._is_shut_down else ""
+        return f"{self._endpoints.title}: {running} running, {len(futures) - running} waiting{state}"
 
     def submit(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
         """See `RaftExecutor.submit`."""
         call = self.submitter.prepare(fn, args, kwargs)
-        self.admit(call.future)
+        self.track(call.future)
         return self.submitter.send(call)
 
     def slot_count(self) -> int:
         """Return how many slots the nodes have that are up; 0 after `shut_down`."""
-        nodes = () if self._shut else self._client.status().nodes
+        nodes = () if self._is_shut_down else self._client.status().nodes
         return sum(node.slots for node in nodes if node.health == "up")
 
     def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
         """Submit a named map, and return its futures. Raises like `RaftExecutor.submit`, or the cluster's refusal."""
         self._connection.fork_guard.check()
         try:
-            with self._changed:
-                futures = [self.admit(future) for future in job.futures]
+            with self._condition:
+                futures = [self.track(future) for future in job.futures]
                 self._jobs.add(job)
         except BaseException:  # also Ctrl-C: `wait` must not wait for calls that are never sent
             job.cancel()
@@ -395,7 +397,7 @@ class _Pool:
         job.submit(timeout_s)
         return futures
 
-    def chunks(self, fn: Callable[..., Any]) -> ChunkDriver | None:
+    def create_chunker(self, fn: Callable[..., Any]) -> ChunkDriver | None:
         """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
         if not self.submitter.allows_chunking:
             return None
@@ -404,44 +406,46 @@ class _Pool:
             return None
         return ChunkDriver(self._connection.driver, function, self._max_in_flight)
 
-    def admit(self, future: Future[T]) -> Future[T]:
+    def track(self, future: Future[T]) -> Future[T]:
         """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
         self._connection.fork_guard.check()
-        with self._changed:
-            if self._broken is not None:
-                raise copy.copy(self._broken) from self._broken.__cause__
-            if _ending.is_set():
+        with self._condition:
+            if self._error is not None:
+                raise copy.copy(self._error) from self._error.__cause__
+            if _exiting.is_set():
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
-            if self._shut:
+            if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._under_way.add(future)
+            self._pending.add(future)
             self._was_used = True
-            if self._client_id and self._reporting is None:
-                self._reporting = threading.Thread(target=self._report, name="raftctl-alive", daemon=True)
-                self._reporting.start()
-        add_inline_callback(future, self._forget)
+            if self._client_id and self._keepalive_thread is None:
+                self._keepalive_thread = threading.Thread(
+                    target=self._send_keepalives, name="raftctl-alive", daemon=True
+                )
+                self._keepalive_thread.start()
+        add_inline_callback(future, self._on_done)
         return future
 
-    def _report(self) -> None:
+    def _send_keepalives(self) -> None:
         """Tell the cluster regularly that this process runs."""
-        pause_s = 0.0
-        while not self._ended.wait(pause_s):
+        delay_s = 0.0
+        while not self._stop_keepalive.wait(delay_s):
             try:
-                pause_s = self._client.keep_alive(self._client_id)
+                delay_s = self._client.keep_alive(self._client_id)
             except ClientClosed:
                 return
             except RaftdError:
-                pause_s = KEEPALIVE_RETRY_S
+                delay_s = KEEPALIVE_RETRY_S
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. Close the client when the last call has ended."""
         if not self._connection.fork_guard.is_owner:
             return  # this process is a fork, and the calls belong to the parent process
-        with self._changed:
-            self._shut = True
-            waiting: list[NamedMap | Future[Any]] = [*self._jobs, *self._under_way] if cancel_futures else []
-        for one in waiting:
-            one.cancel()
+        with self._condition:
+            self._is_shut_down = True
+            to_cancel: list[NamedMap | Future[Any]] = [*self._jobs, *self._pending] if cancel_futures else []
+        for item in to_cancel:
+            item.cancel()
         self._close_if_done()
 
     def wait(self) -> None:
@@ -451,12 +455,12 @@ class _Pool:
         """
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
-        with self._changed:
-            self._changed.wait_for(lambda: not self._under_way)
+        with self._condition:
+            self._condition.wait_for(lambda: not self._pending)
         self._close_if_done()
-        closing = self._closing
-        if closing is not None and closing is not threading.current_thread():
-            closing.join()
+        closer = self._closer
+        if closer is not None and closer is not threading.current_thread():
+            closer.join()
             self._connection.driver.join(None)  # callbacks may still be saving results
 
     def interrupt(self, *, stop_running: bool = False) -> None:
@@ -466,8 +470,8 @@ class _Pool:
         # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
         self._interrupted = True
         self.shut_down(cancel_futures=True)
-        with self._changed:
-            running = [future.task_id for future in self._under_way if future.task_id and not future.done()]
+        with self._condition:
+            running = [future.task_id for future in self._pending if future.task_id and not future.done()]
         tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
         stop_running = stop_running or bool(self._client_id)
         if running and not stop_running:
@@ -477,40 +481,36 @@ class _Pool:
                 " is" if len(running) == 1 else "s are",
                 self._endpoints.command(f"cancel {' '.join(tasks)}"),
             )
-        closing = self._close(tasks if stop_running else ())
-        closing.join(INTERRUPT_TIMEOUT_S)
-        if closing.is_alive():
+        closer = self._close(tasks if stop_running else ())
+        closer.join(INTERRUPT_TIMEOUT_S)
+        if closer.is_alive():
             log.warning(
                 "the cluster has not confirmed yet which calls it has cancelled\ntry: %s",
                 self._endpoints.command("task list"),
             )
 
-    def _break(self, error: ClusterLost) -> None:
-        self._broken = error
+    def _mark_broken(self, error: ClusterLost) -> None:
+        self._error = error
 
-    def _forget(self, future: concurrent.futures.Future[Any]) -> None:
+    def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         assert isinstance(future, Future)
         error = future.error
-        with self._changed:
+        with self._condition:
             if isinstance(error, concurrent.futures.BrokenExecutor) and str(error).startswith(SETUP_FAILED):
-                self._broken = error
-            self._under_way.discard(future)
-            if not self._under_way:
-                self._changed.notify_all()
+                self._error = error
+            self._pending.discard(future)
+            if not self._pending:
+                self._condition.notify_all()
                 self._close_if_done()
 
     def _close_if_done(self) -> None:
-        with self._changed:
-            if self._shut and not self._under_way:
+        with self._condition:
+            if self._is_shut_down and not self._pending:
                 self._close()
 
     def _end_interpreters(self) -> None:
         """End the processes that only this executor uses, so that their files are complete."""
-        if (
-            self._setup
-            and self._was_used
-            and not (self._interrupted or isinstance(self._broken, ClusterLost))
-        ):
+        if self._setup and self._was_used and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
                 self._connection.thread.run(end_interpreters(self._connection.sender, self._setup.program))
             except RaftdError as error:
@@ -520,7 +520,7 @@ class _Pool:
                     error.try_ or self._endpoints.command("status"),
                 )
 
-    def _close(self, unwanted: Sequence[str] = ()) -> threading.Thread:
+    def _close(self, cancel_ids: Sequence[str] = ()) -> threading.Thread:
         """Close the client on a new thread, because the current one may belong to the client or run a finalizer.
 
         Args:
@@ -528,23 +528,23 @@ class _Pool:
         """
 
         def close() -> None:
-            self._ended.set()
-            if unwanted:
+            self._stop_keepalive.set()
+            if cancel_ids:
                 # If this fails, the cluster cancels the tasks when it has not heard from the client for a while.
                 with contextlib.suppress(RaftdError):
-                    self._client.cancel(*unwanted)
+                    self._client.cancel(*cancel_ids)
             self._end_interpreters()
             self._client.close()
 
-        with self._changed:
-            if self._closing is None:
-                self._closing = threading.Thread(target=close, name="raftctl-closing", daemon=True)
-                self._closing.start()
-            return self._closing
+        with self._condition:
+            if self._closer is None:
+                self._closer = threading.Thread(target=close, name="raftctl-closing", daemon=True)
+                self._closer.start()
+            return self._closer
 
 
 _pools: weakref.WeakSet[_Pool] = weakref.WeakSet()
-_ending = threading.Event()
+_exiting = threading.Event()
 
 
 def wait_at_exit() -> None:
@@ -552,7 +552,7 @@ def wait_at_exit() -> None:
 
     If the program ends because of Ctrl-C, or Ctrl-C is pressed while this waits, return without waiting.
     """
-    _ending.set()
+    _exiting.set()
     # Python sets `last_type` to the exception that ended the program. An interactive interpreter sets `last_type` for
     # every exception, but continues. Only an interactive interpreter has `ps1`.
     interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt and not hasattr(sys, "ps1")
@@ -580,5 +580,5 @@ def _imports_main(context: BaseContext | None) -> bool:
         return context.get_start_method() != "fork"
     # The program may have called `set_start_method`. The first method is the default of this platform.
     module = sys.modules.get("multiprocessing")
-    chosen = module.get_start_method(allow_none=True) if module else None
-    return module is not None and chosen not in (None, "fork", module.get_all_start_methods()[0])
+    method = module.get_start_method(allow_none=True) if module else None
+    return module is not None and method not in (None, "fork", module.get_all_start_methods()[0])

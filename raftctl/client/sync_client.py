@@ -30,42 +30,42 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Blocking(Generic[A_co]):
+class _SyncWrapper(Generic[A_co]):
     """An object whose methods wait for those of an asynchronous object."""
 
     _async: A_co
     _thread: LoopThread
 
 
-def _waiting(
+def _blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_Blocking[A], P], T]:
+) -> Callable[Concatenate[_SyncWrapper[A], P], T]:
     """Return a method that waits for the result of the coroutine `method`."""
 
     @functools.wraps(method)
-    def wait(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def wait(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._thread.run(method(self._async, *args, **kwargs))
 
     return wait
 
 
-def _iterating(
+def _blocking_iter(
     method: Callable[Concatenate[A, P], AsyncGenerator[T, None]],
-) -> Callable[Concatenate[_Blocking[A], P], Iterator[T]]:
+) -> Callable[Concatenate[_SyncWrapper[A], P], Iterator[T]]:
     """Return a method that iterates over the asynchronous generator `method`."""
 
     @functools.wraps(method)
-    def iterate(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+    def iterate(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return self._thread.iterate(method(self._async, *args, **kwargs))
 
     # Without this, `help` would say that the method returns an asynchronous generator.
     signature = inspect.signature(method)
-    returned = re.sub(r"AsyncGenerator\[(.*), None\]", r"Iterator[\1]", signature.return_annotation)
-    vars(iterate)["__signature__"] = signature.replace(return_annotation=returned)
+    return_type = re.sub(r"AsyncGenerator\[(.*), None\]", r"Iterator[\1]", signature.return_annotation)
+    vars(iterate)["__signature__"] = signature.replace(return_annotation=return_type)
     return iterate
 
 
-class BlockingAdministration(_Blocking[Administration]):
+class BlockingAdministration(_SyncWrapper[Administration]):
     """The methods for operators. A `Client` has them as ``client.admin``.
 
     In all methods, `timeout_s` is how long to try, in seconds; None means the client's own timeout. `node` is the
@@ -76,33 +76,33 @@ class BlockingAdministration(_Blocking[Administration]):
         self._async = admin
         self._thread = thread
 
-    members = _waiting(Administration.members)
-    add_member = _waiting(Administration.add_member)
-    promote_member = _waiting(Administration.promote_member)
-    remove_member = _waiting(Administration.remove_member)
-    check_departure = _waiting(Administration.check_departure)
-    transfer_leadership = _waiting(Administration.transfer_leadership)
-    why_no_leader = _waiting(Administration.why_no_leader)
-    node_info = _waiting(Administration.node_info)
-    node_infos = _waiting(Administration.node_infos)
-    ask_all_nodes = _waiting(Administration.ask_all_nodes)
-    watch_raft = _iterating(Administration.watch_raft)
-    read_log = _waiting(Administration.read_log)
-    take_snapshot = _waiting(Administration.take_snapshot)
-    backup = _waiting(Administration.backup)
-    set_eligibility = _waiting(Administration.set_eligibility)
-    set_labels = _waiting(Administration.set_labels)
-    declare_node_dead = _waiting(Administration.declare_node_dead)
-    forget_node = _waiting(Administration.forget_node)
-    settings = _waiting(Administration.settings)
-    set_settings = _waiting(Administration.set_settings)
-    invite = _waiting(Administration.invite)
-    uninvite = _waiting(Administration.uninvite)
-    renew_key = _waiting(Administration.renew_key)
-    invitations = _waiting(Administration.invitations)
+    members = _blocking(Administration.members)
+    add_member = _blocking(Administration.add_member)
+    promote_member = _blocking(Administration.promote_member)
+    remove_member = _blocking(Administration.remove_member)
+    check_departure = _blocking(Administration.check_departure)
+    transfer_leadership = _blocking(Administration.transfer_leadership)
+    why_no_leader = _blocking(Administration.why_no_leader)
+    node_info = _blocking(Administration.node_info)
+    node_infos = _blocking(Administration.node_infos)
+    ask_all_nodes = _blocking(Administration.ask_all_nodes)
+    watch_raft = _blocking_iter(Administration.watch_raft)
+    read_log = _blocking(Administration.read_log)
+    take_snapshot = _blocking(Administration.take_snapshot)
+    backup = _blocking(Administration.backup)
+    set_eligibility = _blocking(Administration.set_eligibility)
+    set_labels = _blocking(Administration.set_labels)
+    declare_node_dead = _blocking(Administration.declare_node_dead)
+    forget_node = _blocking(Administration.forget_node)
+    settings = _blocking(Administration.settings)
+    set_settings = _blocking(Administration.set_settings)
+    invite = _blocking(Administration.invite)
+    uninvite = _blocking(Administration.uninvite)
+    renew_key = _blocking(Administration.renew_key)
+    invitations = _blocking(Administration.invitations)
 
 
-class Client(Caller, _Blocking[AsyncClient]):
+class Client(Caller, _SyncWrapper[AsyncClient]):
     """A client of one cluster. It can be used by several threads at the same time.
 
         with Client() as client:
@@ -179,53 +179,53 @@ class Client(Caller, _Blocking[AsyncClient]):
         """
         self._thread.close(self._connection.close, self._connection.driver.join)
 
-    submit = _waiting(AsyncClient.submit)
-    submit_many = _waiting(AsyncClient.submit_many)
-    submit_graph = _waiting(AsyncClient.submit_graph)
-    retry = _waiting(AsyncClient.retry)
-    purge = _waiting(AsyncClient.purge)
-    cancel = _waiting(AsyncClient.cancel)
-    set_priority = _waiting(AsyncClient.set_priority)
-    pause = _waiting(AsyncClient.pause)
-    resume = _waiting(AsyncClient.resume)
-    signal = _waiting(AsyncClient.signal)
-    keep_alive = _waiting(AsyncClient.keep_alive)
+    submit = _blocking(AsyncClient.submit)
+    submit_many = _blocking(AsyncClient.submit_many)
+    submit_graph = _blocking(AsyncClient.submit_graph)
+    retry = _blocking(AsyncClient.retry)
+    purge = _blocking(AsyncClient.purge)
+    cancel = _blocking(AsyncClient.cancel)
+    set_priority = _blocking(AsyncClient.set_priority)
+    pause = _blocking(AsyncClient.pause)
+    resume = _blocking(AsyncClient.resume)
+    signal = _blocking(AsyncClient.signal)
+    keep_alive = _blocking(AsyncClient.keep_alive)
 
-    whoami = _waiting(AsyncClient.whoami)
-    task = _waiting(AsyncClient.task)
-    tasks = _iterating(AsyncClient.tasks)
-    job = _waiting(AsyncClient.job)
-    reused_tasks = _waiting(AsyncClient.reused_tasks)
-    jobs = _iterating(AsyncClient.jobs)
-    explain = _waiting(AsyncClient.explain)
-    demand = _waiting(AsyncClient.demand)
-    status = _waiting(AsyncClient.status)
-    cluster_view = _waiting(AsyncClient.cluster_view)
-    attempts = _waiting(AsyncClient.attempts)
+    whoami = _blocking(AsyncClient.whoami)
+    task = _blocking(AsyncClient.task)
+    tasks = _blocking_iter(AsyncClient.tasks)
+    job = _blocking(AsyncClient.job)
+    reused_tasks = _blocking(AsyncClient.reused_tasks)
+    jobs = _blocking_iter(AsyncClient.jobs)
+    explain = _blocking(AsyncClient.explain)
+    demand = _blocking(AsyncClient.demand)
+    status = _blocking(AsyncClient.status)
+    cluster_view = _blocking(AsyncClient.cluster_view)
+    attempts = _blocking(AsyncClient.attempts)
 
-    watch = _iterating(AsyncClient.watch)
-    wait = _waiting(AsyncClient.wait)
-    current_task_ids = _waiting(AsyncClient.current_task_ids)
-    wait_job = _waiting(AsyncClient.wait_job)
-    result = _waiting(AsyncClient.result)
-    logs = _iterating(AsyncClient.logs)
-    release_output = _waiting(AsyncClient.release_output)
-    futures = _waiting(AsyncClient.futures)
-    as_completed = _iterating(AsyncClient.as_completed)
+    watch = _blocking_iter(AsyncClient.watch)
+    wait = _blocking(AsyncClient.wait)
+    current_task_ids = _blocking(AsyncClient.current_task_ids)
+    wait_job = _blocking(AsyncClient.wait_job)
+    result = _blocking(AsyncClient.result)
+    logs = _blocking_iter(AsyncClient.logs)
+    release_output = _blocking(AsyncClient.release_output)
+    futures = _blocking(AsyncClient.futures)
+    as_completed = _blocking_iter(AsyncClient.as_completed)
 
-    blob_put = _waiting(AsyncClient.blob_put)
-    blob_put_file = _waiting(AsyncClient.blob_put_file)
-    blob_get = _waiting(AsyncClient.blob_get)
-    blob_get_file = _waiting(AsyncClient.blob_get_file)
-    blob_stat = _waiting(AsyncClient.blob_stat)
-    blobs = _waiting(AsyncClient.blobs)
-    blob_name = _waiting(AsyncClient.blob_name)
-    blob_keep = _waiting(AsyncClient.blob_keep)
-    blob_verify = _waiting(AsyncClient.blob_verify)
-    blob_remove = _waiting(AsyncClient.blob_remove)
-    upload_files = _waiting(AsyncClient.upload_files)
-    upload_project = _waiting(AsyncClient.upload_project)
-    download_files = _waiting(AsyncClient.download_files)
+    blob_put = _blocking(AsyncClient.blob_put)
+    blob_put_file = _blocking(AsyncClient.blob_put_file)
+    blob_get = _blocking(AsyncClient.blob_get)
+    blob_get_file = _blocking(AsyncClient.blob_get_file)
+    blob_stat = _blocking(AsyncClient.blob_stat)
+    blobs = _blocking(AsyncClient.blobs)
+    blob_name = _blocking(AsyncClient.blob_name)
+    blob_keep = _blocking(AsyncClient.blob_keep)
+    blob_verify = _blocking(AsyncClient.blob_verify)
+    blob_remove = _blocking(AsyncClient.blob_remove)
+    upload_files = _blocking(AsyncClient.upload_files)
+    upload_project = _blocking(AsyncClient.upload_project)
+    download_files = _blocking(AsyncClient.download_files)
 
     @validate_call
     def gather(
@@ -249,8 +249,6 @@ class Client(Caller, _Blocking[AsyncClient]):
         """
         calls = list(futures)
         with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():
-            ended = self._thread.run(
-                wait_all(calls, return_exceptions=return_exceptions, timeout_s=timeout_s)
-            )
+            done = self._thread.run(wait_all(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
         # Raise the exception of a failed call here, not on the event loop: a SystemExit would stop the loop.
-        return collect_results(ended, return_exceptions=return_exceptions)
+        return collect_results(done, return_exceptions=return_exceptions)

@@ -28,14 +28,14 @@ class CallBlobStore(BlobStore):
         super().__init__(sender, on_progress, keepalive)
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_TRANSFERS)
         self._stored_at_s: dict[str, float] = {}
-        self._storing: dict[str, asyncio.Event] = {}
+        self._in_progress: dict[str, asyncio.Event] = {}
 
     def are_stored(self, digests: Iterable[str]) -> bool:
         """Return whether the cluster certainly has all these blobs."""
-        oldest_s = time.monotonic() - CACHE_TTL_S
-        return all(self._stored_at_s.get(digest, oldest_s) > oldest_s for digest in digests)
+        cutoff_s = time.monotonic() - CACHE_TTL_S
+        return all(self._stored_at_s.get(digest, cutoff_s) > cutoff_s for digest in digests)
 
-    def forget(self, digests: Iterable[str]) -> None:
+    def invalidate(self, digests: Iterable[str]) -> None:
         """Let the next `store` send these blobs again."""
         for digest in digests:
             self._stored_at_s.pop(digest, None)
@@ -56,30 +56,30 @@ class CallBlobStore(BlobStore):
             await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
 
     async def _store_each(self, blobs: Mapping[str, bytes]) -> None:
-        sent = []
+        uploaded = []
         for digest, data in blobs.items():
             while not self.are_stored([digest]):
-                if digest in self._storing:
+                if digest in self._in_progress:
                     # All calls that wait here continue at the same time. So one request can submit the tasks of many
                     # calls.
-                    await self._storing[digest].wait()
+                    await self._in_progress[digest].wait()
                     continue
-                stored = self._storing[digest] = asyncio.Event()
+                done = self._in_progress[digest] = asyncio.Event()
                 try:
                     await self._put_hashed(digest, data)
-                    self._note(digest)
-                    sent.append(digest)
+                    self._mark_stored(digest)
+                    uploaded.append(digest)
                 finally:
-                    del self._storing[digest]
-                    stored.set()
+                    del self._in_progress[digest]
+                    done.set()
         # They were renewed meanwhile. Without this, two slow blobs would be confirmed in turn for ever.
-        for digest in sent:
-            self._note(digest)
+        for digest in uploaded:
+            self._mark_stored(digest)
 
-    def _note(self, digest: str) -> None:
+    def _mark_stored(self, digest: str) -> None:
         """Record that a blob was stored now."""
         if len(self._stored_at_s) >= CACHE_PRUNE_SIZE:
             self._stored_at_s = {
-                one: at_s for one, at_s in self._stored_at_s.items() if self.are_stored([one])
+                key: at_s for key, at_s in self._stored_at_s.items() if self.are_stored([key])
             }
         self._stored_at_s[digest] = time.monotonic()

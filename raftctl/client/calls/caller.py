@@ -24,7 +24,7 @@ class Caller:
         self._submitter = CallSubmitter(maps, surroundings, template)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._submitter.maps.calls}>"
+        return f"<{type(self).__name__} {self._submitter.maps.driver}>"
 
     def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
@@ -54,9 +54,9 @@ class Caller:
         """
         rows = self._submitter.prepare_map(fn, zip(*iterables, strict=False))
         if isinstance(rows, NamedMap):
-            found = rows.futures
+            futures = rows.futures
             rows.submit()
-            return found
+            return futures
         with self._submitter.batch():
             return [self.call(fn, *row) for row in rows]
 

@@ -50,16 +50,16 @@ class ChunkCore(Generic[C]):
         self._width = min(STRIPE_WIDTH, max_in_flight)
         self._window = self._width
         # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
-        self._call_s: deque[float] = deque(maxlen=6)
+        self._durations_s: deque[float] = deque(maxlen=6)
         self._is_measuring = True  # until the first calls have ended, or `WINDOW_DOUBLING_S` has passed
-        self._open = 0  # tasks that have not ended
-        self._suspects: list[C] = []  # the calls of chunks that have crashed or failed
+        self._in_flight = 0  # tasks that have not ended
+        self._failed_calls: list[C] = []  # the calls of chunks that have crashed or failed
 
     @property
     def is_ready(self) -> bool:
         """Whether there is room for further tasks, and enough calls wait."""
-        needed = 1 if self.is_flushed or self._size == 1 else self._size * self._width
-        return self._open < self._window and len(self.pending) >= needed
+        min_pending = 1 if self.is_flushed or self._size == 1 else self._size * self._width
+        return self._in_flight < self._window and len(self.pending) >= min_pending
 
     def take_chunks(self, now_s: float, *, is_reachable: bool) -> list[list[C]]:
         """Return the chunks to send now. Call `on_finished` for each of them.
@@ -73,19 +73,19 @@ class ChunkCore(Generic[C]):
             self._window = min(2 * max(self._window, self._width), self._max_in_flight)
         if is_due or self.due_s == math.inf:
             self.due_s = now_s + WINDOW_DOUBLING_S
-        chunks, self._suspects = [[call] for call in self._suspects], []
-        self._open += len(chunks)
+        chunks, self._failed_calls = [[call] for call in self._failed_calls], []
+        self._in_flight += len(chunks)
         # If the input comes slowly, do not wait for full chunks.
-        while self.is_ready or (is_due and self.pending and self._open < self._window):
+        while self.is_ready or (is_due and self.pending and self._in_flight < self._window):
             calls = [self.pending.popleft() for _ in range(min(self._size * self._width, len(self.pending)))]
             count = min(self._width, len(calls))
             # Calls often get slower towards the end. So the chunks with the last ones go first, and get the free slots.
             order = range(count) if count == len(calls) else reversed(range(len(calls) - count, len(calls)))
             chunks += [calls[position % count :: count] for position in order]
-            self._open += count
+            self._in_flight += count
         return chunks
 
-    def on_finished(self, ran_count: int, took_s: float, rest: Sequence[C] = ()) -> None:
+    def on_finished(self, ran_count: int, elapsed_s: float, remaining: Sequence[C] = ()) -> None:
         """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
 
         Args:
@@ -93,17 +93,17 @@ class ChunkCore(Generic[C]):
             took_s: how long these took together.
             rest: its calls that must be sent again.
         """
-        self._open -= 1
+        self._in_flight -= 1
         if not ran_count:
-            self._suspects += rest
+            self._failed_calls += remaining
             return
-        self.pending.extendleft(reversed(rest))
-        self._call_s.append(max(took_s / ran_count, TARGET_CHUNK_S / MAX_CHUNK_SIZE))
-        call_s = min(self._call_s)
+        self.pending.extendleft(reversed(remaining))
+        self._durations_s.append(max(elapsed_s / ran_count, TARGET_CHUNK_S / MAX_CHUNK_SIZE))
+        call_s = min(self._durations_s)
         best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
         if best_size > 1:
             # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
-            self._window = 1 if self._is_measuring and self._open else min(WINDOW, self._max_in_flight)
-        self._max_size = 2 * ran_count if rest else max(self._max_size, 2 * ran_count)
+            self._window = 1 if self._is_measuring and self._in_flight else min(WINDOW, self._max_in_flight)
+        self._max_size = 2 * ran_count if remaining else max(self._max_size, 2 * ran_count)
         self._size = min(best_size, self._max_size)
-        self._is_measuring &= self._open > 0
+        self._is_measuring &= self._in_flight > 0

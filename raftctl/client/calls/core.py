@@ -78,7 +78,7 @@ class Call(Struct, eq=False):
         request_id: the id of the submission; empty until it is sent.
         stored_bytes: how many bytes the cluster must store for this call, and for no earlier one.
         kept: objects that must exist until the call has ended.
-        has_missed_blob: whether the cluster has refused it once because it lacked a blob.
+        was_reuploaded: whether the cluster has refused it once because it lacked a blob.
     """
 
     future: Future[Any]
@@ -89,15 +89,15 @@ class Call(Struct, eq=False):
     stage: Stage = Stage.WAITING
     request_id: str = ""
     stored_bytes: int = 0
-    kept: object = None
-    has_missed_blob: bool = False
+    refs: object = None
+    was_reuploaded: bool = False
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all blobs that the task reads."""
         yield from self.blobs
         yield from self.pickled.parts
 
-    def message(self) -> pb.Submission:
+    def encode(self) -> pb.Submission:
         """Return the message for the next try."""
         submission = pb.Submission()
         submission.CopyFrom(self.template)
@@ -118,15 +118,15 @@ class Request(Struct, eq=False):
     """A task or array that a caller submits, and whose ids it wants.
 
     Attributes:
-        future: gets None if there is no answer at the time ``until_s``.
+        future: gets None if there is no answer at the time ``deadline_s``.
     """
 
     future: asyncio.Future[Accepted | Exception | None]
     submission: pb.Submission
-    until_s: float = math.inf
+    deadline_s: float = math.inf
     stage: Stage = Stage.WAITING
 
-    def message(self) -> pb.Submission:
+    def encode(self) -> pb.Submission:
         """Return the message for the next try."""
         set_request_age(self.submission)
         return self.submission
@@ -234,22 +234,24 @@ class CallCore:
         self._are_stored = are_stored
         self._jitter = jitter
         self.last_error: errors.RaftdError | None = None
-        self._open: dict[object, Call | Request] = {}  # everything that has not ended, by its future
-        # The following only find what is in `_open`. The queues have the order in which to send. They may still
+        self._operations: dict[object, Call | Request] = {}  # everything that has not ended, by its future
+        # The following only find what is in `_operations`. The queues have the order in which to send. They may still
         # contain what has ended; it is skipped.
         self._sent: dict[str, Call] = {}  # by request id: calls that were sent at least once
         self._calls: deque[Call] = deque()
-        self._stored: deque[Call] = deque()  # calls whose blobs have just been stored; they are sent first
+        self._uploaded: deque[Call] = deque()  # calls whose blobs have just been stored; they are sent first
         self._requests: deque[Request] = deque()
-        self._asked: list[Request] = []  # the requests that were sent together, until they are answered
-        self._in_cluster_count = 0  # how many calls may be in the cluster
-        self._in_cluster_bytes = 0
+        self._sent_requests: list[
+            Request
+        ] = []  # the requests that were sent together, until they are answered
+        self._in_flight_count = 0  # how many calls may be in the cluster
+        self._in_flight_bytes = 0
         # How many calls may be in the cluster. It becomes finite when the cluster refuses calls because its queue is
         # full. Without it, all waiting calls would be sent again and again, with their inputs.
         self._window = math.inf
         self._is_connected = False
-        self._to_await: list[str] = []  # accepted tasks whose ends this connection does not report yet
-        self._pause = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
+        self._unwatched_ids: list[str] = []  # accepted tasks whose ends this connection does not report yet
+        self._backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
         self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
         self._linger_from_s = -math.inf  # when the last calls were sent, if all fitted into the message
@@ -261,63 +263,63 @@ class CallCore:
     @property
     def calls(self) -> list[Call]:
         """All calls that have not ended."""
-        return [one for one in tuple(self._open.values()) if isinstance(one, Call)]
+        return [op for op in tuple(self._operations.values()) if isinstance(op, Call)]
 
     @property
     def requests(self) -> list[Request]:
         """All requests that have not ended."""
-        return [one for one in self._open.values() if isinstance(one, Request)]
+        return [op for op in self._operations.values() if isinstance(op, Request)]
 
     @property
     def is_idle(self) -> bool:
         """Whether everything has ended."""
-        return not self._open
+        return not self._operations
 
     # --- events from the callers --------------------------------------------------------------------------------------
 
-    def add(self, submitted: Call | Request) -> None:
+    def add(self, op: Call | Request) -> None:
         """Send a call or request as soon as possible. A call with unknown arguments waits until it is added again."""
-        if not self._open:
+        if not self._operations:
             self.last_error = None
-        self._open[submitted.future] = submitted
-        if isinstance(submitted, Request):
-            submitted.stage = Stage.QUEUED
-            self._requests.append(submitted)
-        elif not submitted.arguments:
-            submitted.stage = Stage.QUEUED
-            self._calls.append(submitted)
+        self._operations[op.future] = op
+        if isinstance(op, Request):
+            op.stage = Stage.QUEUED
+            self._requests.append(op)
+        elif not op.arguments:
+            op.stage = Stage.QUEUED
+            self._calls.append(op)
 
     def cancel(self, future: object) -> list[Action]:
         """Handle that the caller has cancelled a future. If the cluster has the task of a call, cancel the task."""
-        found = self._open.get(future)
-        if isinstance(found, Call) and found.request_id in self._sent and found.stage is not Stage.FETCHING:
-            if found.stage is Stage.ACCEPTED:
-                self._cancel_task(found)
+        op = self._operations.get(future)
+        if isinstance(op, Call) and op.request_id in self._sent and op.stage is not Stage.FETCHING:
+            if op.stage is Stage.ACCEPTED:
+                self._cancel_task(op)
             # Otherwise it is unknown whether the cluster has the task. The next answer says so.
-        elif found is not None:
-            self.remove(found)
+        elif op is not None:
+            self.remove(op)
         return self._take_actions()
 
-    def remove(self, submitted: Call | Request) -> None:
+    def remove(self, op: Call | Request) -> None:
         """Remove a call or request, because its future has ended."""
-        if self._open.pop(submitted.future, None) is not None:
-            self._move(submitted, Stage.FINISHED)
-            if isinstance(submitted, Call):
-                self._sent.pop(submitted.request_id, None)
+        if self._operations.pop(op.future, None) is not None:
+            self._transition(op, Stage.FINISHED)
+            if isinstance(op, Call):
+                self._sent.pop(op.request_id, None)
 
     def remove_all(self) -> Sequence[Call | Request]:
         """Remove everything that has not ended, and return it."""
-        ended = tuple(self._open.values())
-        for submitted in ended:
-            self.remove(submitted)
-        return ended
+        ops = tuple(self._operations.values())
+        for op in ops:
+            self.remove(op)
+        return ops
 
     # --- events from the connection -----------------------------------------------------------------------------------
 
     def on_connected(self) -> None:
         """Use a new connection: ask for the ends of all accepted tasks, and send everything else."""
         self._is_connected = True
-        self._to_await = [
+        self._unwatched_ids = [
             call.future.task_id
             for call in self._sent.values()
             if call.stage is Stage.ACCEPTED and call.future.task_id is not None
@@ -326,37 +328,39 @@ class CallCore:
     def on_disconnected(self) -> None:
         """Return everything that was not answered to the queue."""
         self._is_connected = False
-        self._queue_again(self._calls, [call for call in self._sent.values() if call.stage is Stage.SENT])
-        self._queue_again(self._requests, self._asked)
-        self._asked.clear()
+        self._requeue(self._calls, [call for call in self._sent.values() if call.stage is Stage.SENT])
+        self._requeue(self._requests, self._sent_requests)
+        self._sent_requests.clear()
 
     def on_response(self, response: pb.RunResponse, now_s: float) -> list[Action]:
         """Handle a message of the cluster."""
-        for answer in response.answers:
-            self._take_answer(answer.replies, now_s)
+        for batch in response.answers:
+            self._on_request_replies(batch.replies, now_s)
         for end in response.ended:
-            self._take_end(end)
-        if refused := [call for reply in response.replies if (call := self._take_reply(reply)) is not None]:
-            self._queue_again(self._calls, refused)
-            self._window = max(self._in_cluster_count, 1)
-            self._send_calls_at_s = now_s + self._pause.next_delay()
-            self._do(SetTimer(self._send_calls_at_s))
+            self._on_task_end(end)
+        if rejected := [
+            call for reply in response.replies if (call := self._on_call_reply(reply)) is not None
+        ]:
+            self._requeue(self._calls, rejected)
+            self._window = max(self._in_flight_count, 1)
+            self._send_calls_at_s = now_s + self._backoff.next_delay()
+            self._emit(SetTimer(self._send_calls_at_s))
         elif response.ended or response.replies:
-            self._pause.reset()
+            self._backoff.reset()
             if self._window < math.inf:
                 self._window += max(self._window // 8, 1)  # find out whether there is more room now
         for request_id in response.running:
             if request_id in self._sent:
-                self._do(ReportStatus(self._sent[request_id], is_running=True))
+                self._emit(ReportStatus(self._sent[request_id], is_running=True))
         if response.missing:
-            self._miss(frozenset(response.missing))
+            self._fail_evicted(frozenset(response.missing))
         return self._take_actions()
 
     def on_uploaded(self, call: Call) -> None:
         """Handle the answer to `UploadBlobs`: the call can be sent."""
         if call.stage is Stage.UPLOADING:
-            self._move(call, Stage.QUEUED)
-            self._stored.append(call)
+            self._transition(call, Stage.QUEUED)
+            self._uploaded.append(call)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -364,15 +368,15 @@ class CallCore:
         """Return the next message to send, and what must be done for later ones. Repeat this until nothing is left."""
         if not self._is_connected:
             return []
-        if self._to_await:
-            self._do(Send(pb.RunRequest(wait_for=self._to_await[:MAX_WAIT_FOR_IDS])))
-            del self._to_await[:MAX_WAIT_FOR_IDS]
+        if self._unwatched_ids:
+            self._emit(Send(pb.RunRequest(wait_for=self._unwatched_ids[:MAX_WAIT_FOR_IDS])))
+            del self._unwatched_ids[:MAX_WAIT_FOR_IDS]
         elif now_s >= self._send_at_s:
             # Until the last requests are answered, collect further ones. Then send them together. So a thousand tasks
             # that are submitted one by one cost little more than one task.
-            if not self._asked:
-                self._asked = self._send(1, self._requests)
-            if (self._calls or self._stored) and now_s >= self._send_calls_at_s and not self._linger(now_s):
+            if not self._sent_requests:
+                self._sent_requests = self._send(1, self._requests)
+            if (self._calls or self._uploaded) and now_s >= self._send_calls_at_s and not self._linger(now_s):
                 self._send_calls(now_s)
         return self._take_actions()
 
@@ -382,19 +386,19 @@ class CallCore:
         Each message becomes an entry of the log, which costs as much as several calls. So the more calls the cluster
         already has, the longer is the time between two messages.
         """
-        until_s = self._linger_from_s + min(self._in_cluster_count * LINGER_PER_CALL_S, MAX_LINGER_S)
-        soon_s = now_s + TIMER_PRECISION_S
-        if until_s <= soon_s:
+        deadline_s = self._linger_from_s + min(self._in_flight_count * LINGER_PER_CALL_S, MAX_LINGER_S)
+        earliest_s = now_s + TIMER_PRECISION_S
+        if deadline_s <= earliest_s:
             return False
-        if self._linger_until_s <= soon_s:
-            self._linger_until_s = until_s
-            self._do(SetTimer(until_s))
+        if self._linger_until_s <= earliest_s:
+            self._linger_until_s = deadline_s
+            self._emit(SetTimer(deadline_s))
         return True
 
     def _send_calls(self, now_s: float) -> None:
-        if calls := self._send(0, self._stored, self._calls):
+        if calls := self._send(0, self._uploaded, self._calls):
             self._sent.update((call.request_id, call) for call in calls)
-            has_more = (self._calls or self._stored) and not self._is_full
+            has_more = (self._calls or self._uploaded) and not self._is_full
             self._linger_from_s = -math.inf if has_more else now_s
 
     def _send(self, number: int, *queues: deque[Operation]) -> list[Operation]:
@@ -406,76 +410,76 @@ class CallCore:
             return []
         message = pb.RunRequest(number=number)
         sent: list[Operation] = []
-        unstored: list[Call] = []
-        room = RequestBudget()
+        to_upload: list[Call] = []
+        budget = RequestBudget()
         while (queue := next(filter(None, queues), None)) is not None:
-            one = queue[0]
-            if one.stage is Stage.QUEUED:
-                if isinstance(one, Call) and self._is_full:
+            op = queue[0]
+            if op.stage is Stage.QUEUED:
+                if isinstance(op, Call) and self._is_full:
                     break
-                if isinstance(one, Request) or self._are_stored(one.digests()):
-                    submission = one.message()
-                    if not room.takes(submission):
+                if isinstance(op, Request) or self._are_stored(op.digests()):
+                    submission = op.encode()
+                    if not budget.try_add(submission):
                         break
-                    sent.append(one)
+                    sent.append(op)
                     message.submit.submissions.append(submission)
-                    self._move(one, Stage.SENT)
+                    self._transition(op, Stage.SENT)
                 else:
-                    self._move(one, Stage.UPLOADING)
-                    unstored.append(one)
+                    self._transition(op, Stage.UPLOADING)
+                    to_upload.append(op)
             queue.popleft()
         # All calls of a program's first `map` wait for the same blob, its environment.
-        for _, calls in groupby(unstored, key=lambda call: tuple(call.digests())):
-            self._do(UploadBlobs(list(calls)))
+        for _, calls in groupby(to_upload, key=lambda call: tuple(call.digests())):
+            self._emit(UploadBlobs(list(calls)))
         if sent:
-            self._do(Send(message))
+            self._emit(Send(message))
         return sent
 
     @property
     def _is_full(self) -> bool:
         limit = min(self._max_in_flight, self._window)
-        return self._in_cluster_count >= limit or self._in_cluster_bytes >= MAX_IN_FLIGHT_BYTES
+        return self._in_flight_count >= limit or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES
 
-    def _queue_again(self, queue: deque[Operation], submitted: Sequence[Operation]) -> None:
+    def _requeue(self, queue: deque[Operation], ops: Sequence[Operation]) -> None:
         """Return calls or requests to the front of their queue, in the same order."""
-        for one in reversed(submitted):
-            if one.stage is not Stage.FINISHED:
-                self._move(one, Stage.QUEUED)
-                queue.appendleft(one)
+        for op in reversed(ops):
+            if op.stage is not Stage.FINISHED:
+                self._transition(op, Stage.QUEUED)
+                queue.appendleft(op)
 
-    def _move(self, submitted: Call | Request, stage: Stage) -> None:
+    def _transition(self, op: Call | Request, stage: Stage) -> None:
         """Change the stage of a call or request, and count what is in the cluster."""
-        if isinstance(submitted, Call):
-            was_in, is_in = submitted.stage in _IN_FLIGHT, stage in _IN_FLIGHT
-            if change := is_in - was_in:
-                if is_in:
-                    submitted.stored_bytes = submitted.stored_bytes or submitted.pickled.count_new_bytes()
-                self._in_cluster_count += change
-                self._in_cluster_bytes += change * submitted.stored_bytes
-        submitted.stage = stage
+        if isinstance(op, Call):
+            was_in_flight, is_in_flight = op.stage in _IN_FLIGHT, stage in _IN_FLIGHT
+            if delta := is_in_flight - was_in_flight:
+                if is_in_flight:
+                    op.stored_bytes = op.stored_bytes or op.pickled.count_new_bytes()
+                self._in_flight_count += delta
+                self._in_flight_bytes += delta * op.stored_bytes
+        op.stage = stage
 
     # --- answers of the cluster ---------------------------------------------------------------------------------------
 
-    def _take_answer(self, replies: Sequence[pb.SubmitReply], now_s: float) -> None:
+    def _on_request_replies(self, replies: Sequence[pb.SubmitReply], now_s: float) -> None:
         """Handle the replies to the requests of one message."""
-        answers = [wire.decode_reply(reply) for reply in replies]
-        if unavailable := [one for one in answers if isinstance(one, errors.Unavailable)]:
-            self._do(Reconnect(unavailable[0]))
+        outcomes = [wire.decode_reply(reply) for reply in replies]
+        if unavailable := [result for result in outcomes if isinstance(result, errors.Unavailable)]:
+            self._emit(Reconnect(unavailable[0]))
             return
-        asked, self._asked = self._asked, []
-        if isinstance(answers[0], errors.Overloaded):  # an overloaded leader refuses all of them
-            self.last_error = answers[0]
-            self._queue_again(self._requests, asked)
+        requests, self._sent_requests = self._sent_requests, []
+        if isinstance(outcomes[0], errors.Overloaded):  # an overloaded leader refuses all of them
+            self.last_error = outcomes[0]
+            self._requeue(self._requests, requests)
             self._send_at_s = now_s + OVERLOAD_BACKOFF_S * self._jitter()
-            self._do(SetTimer(self._send_at_s))
+            self._emit(SetTimer(self._send_at_s))
             return
         self.last_error = None
-        for request, answer in zip(asked, answers, strict=True):
+        for request, outcome in zip(requests, outcomes, strict=True):
             if request.stage is Stage.SENT:  # otherwise the caller does not wait any more
                 self.remove(request)
-                self._do(Resolve(request, answer))
+                self._emit(Resolve(request, outcome))
 
-    def _take_reply(self, reply: pb.SubmitReply) -> Call | None:
+    def _on_call_reply(self, reply: pb.SubmitReply) -> Call | None:
         """Handle the reply to a call. If the call must be sent again later, return it."""
         call = self._sent.get(reply.request_id)
         if call is None or call.stage is not Stage.SENT:
@@ -483,56 +487,56 @@ class CallCore:
         if reply.HasField("accepted"):
             call.future.task_id = reply.accepted.task_id
             call.pickled = NO_CALL  # free the memory
-            self._move(call, Stage.ACCEPTED)
+            self._transition(call, Stage.ACCEPTED)
             if call.future.cancelled():
                 self._cancel_task(call)
             else:
-                self._do(ReportStatus(call, is_running=False))
+                self._emit(ReportStatus(call, is_running=False))
             return None
         error = wire.decode_refusal(reply.refusal)
         if isinstance(error, errors.Unavailable):
-            self._do(Reconnect(error))
+            self._emit(Reconnect(error))
         elif error.retryable:
             return call
-        elif isinstance(error, errors.BlobNotFound) and not call.has_missed_blob:
+        elif isinstance(error, errors.BlobNotFound) and not call.was_reuploaded:
             # A blob is lost, or the cluster has deleted it while this process was paused.
-            call.has_missed_blob = True
-            self._do(InvalidateBlobs(tuple(call.digests())))
+            call.was_reuploaded = True
+            self._emit(InvalidateBlobs(tuple(call.digests())))
             # The queue is not full, so the call need not wait until another one ends.
-            self._move(call, Stage.QUEUED)
-            self._stored.append(call)
+            self._transition(call, Stage.QUEUED)
+            self._uploaded.append(call)
         else:
             self._fail(call, error)
         return None
 
-    def _take_end(self, end: pb.TaskEnd) -> None:
+    def _on_task_end(self, end: pb.TaskEnd) -> None:
         """Handle the end of a call's task. It can be reported twice."""
         call = self._sent.get(end.request_id)
         if call is None or call.stage is Stage.FETCHING:
             return
         call.future.task_id = end.task_id
         if end.HasField("blob") and not call.future.cancelled():
-            self._move(call, Stage.FETCHING)
+            self._transition(call, Stage.FETCHING)
         else:
             self.remove(call)
-        self._do(FinishCall(call, end))
+        self._emit(FinishCall(call, end))
 
-    def _miss(self, task_ids: frozenset[str]) -> None:
+    def _fail_evicted(self, task_ids: frozenset[str]) -> None:
         """Fail the calls with these tasks, which the cluster does not know any more."""
-        for call in [one for one in self._sent.values() if one.future.task_id in task_ids]:
-            gone = f"the record of {call.future.task_id} has been deleted, and its result with it"
-            self._fail(call, errors.TaskNotFound(gone))
+        for call in [call for call in self._sent.values() if call.future.task_id in task_ids]:
+            message = f"the record of {call.future.task_id} has been deleted, and its result with it"
+            self._fail(call, errors.TaskNotFound(message))
 
     def _cancel_task(self, call: Call) -> None:
         assert call.future.task_id is not None, "the cluster has accepted the call"
-        self._do(CancelTask(call.future.task_id))
+        self._emit(CancelTask(call.future.task_id))
         self.remove(call)
 
     def _fail(self, call: Call, error: Exception) -> None:
         self.remove(call)
-        self._do(Resolve(call, error))
+        self._emit(Resolve(call, error))
 
-    def _do(self, action: Action) -> None:
+    def _emit(self, action: Action) -> None:
         self._actions.append(action)
 
     def _take_actions(self) -> list[Action]:

@@ -73,31 +73,31 @@ class CallDriver:
         self._title = title
         self._core = CallCore(max_in_flight, self.blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._stream = RunStream(sender.router, self)
-        self.notifier = WaitNotifier(sender.router, self.failed)
+        self.notifier = WaitNotifier(sender.router, self.on_fatal_error)
         self._unreachable_timeout_s = unreachable_timeout_s
         self.loop: asyncio.AbstractEventLoop | None = None
         self._completer = Completer()
         self._inbox: deque[Call] = deque()  # calls from all threads that the core does not know yet
-        self._is_woken = False  # whether the event loop is going to run `_take_inbox`
-        self._transfers: set[asyncio.Task[None]] = set()
-        self._expiry: asyncio.TimerHandle | None = None  # runs `_expire` at `_expiry_s`
+        self._wakeup_pending = False  # whether the event loop is going to run `_process_inbox`
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._expiry_timer: asyncio.TimerHandle | None = None  # runs `_expire` at `_expiry_s`
         self._expiry_s = math.inf
-        self._heard_at_s = 0.0  # when a node last answered
+        self._last_contact_s = 0.0  # when a node last answered
         self._to_cancel: list[str] = []  # ids of tasks to cancel
-        self._cancelling: asyncio.Task[None] | None = None
+        self._cancel_task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()  # set whenever a call may have ended
         self._closed = False
-        self._explained: set[frozenset[tuple[str, str]]] = set()  # see `note_python`
-        self._ending = threading.RLock()  # held so that no call starts while `close` runs
+        self._checked_labels: set[frozenset[tuple[str, str]]] = set()  # see `check_python_version`
+        self._close_lock = threading.RLock()  # held so that no call starts while `close` runs
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._stream.write(action.message),
-            call_core.UploadBlobs: lambda action: self._start_transfer(self._upload(action.calls)),
-            call_core.InvalidateBlobs: lambda action: self.blobs.forget(action.digests),
-            call_core.ReportStatus: self._report,
-            call_core.FinishCall: self._end_call,
-            call_core.Resolve: lambda action: self._answer(action.operation, action.outcome),
-            call_core.CancelTask: lambda action: self.cancel_id(action.task_id),
+            call_core.UploadBlobs: lambda action: self._spawn(self._upload(action.calls)),
+            call_core.InvalidateBlobs: lambda action: self.blobs.invalidate(action.digests),
+            call_core.ReportStatus: self._report_status,
+            call_core.FinishCall: self._finish_call,
+            call_core.Resolve: lambda action: self._resolve(action.operation, action.outcome),
+            call_core.CancelTask: lambda action: self.queue_cancel(action.task_id),
             call_core.SetTimer: lambda action: asyncio.get_running_loop().call_at(action.at_s, self.send),
             call_core.Reconnect: lambda action: self._stream.reconnect(action.error),
         }
@@ -122,37 +122,39 @@ class CallDriver:
             futures.bind_to_thread(call.future)
         self._enqueue(call, self.loop)
 
-    def adopt(self, others: Iterable[Future[Any]]) -> bool:
+    def adopt(self, map_futures: Iterable[Future[Any]]) -> bool:
         """Do what `start` does, for futures that have no `Call`. Return whether this thread runs the event loop."""
         self.loop = self.loop or asyncio.get_running_loop()
         is_on_loop = asyncio._get_running_loop() is self.loop  # noqa: SLF001  # the variant that never raises
-        for future in others if is_on_loop else ():
+        for future in map_futures if is_on_loop else ():
             futures.bind_to_thread(future)
         return is_on_loop
 
-    def soon(self, step: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         """Run a function on the event loop, if there is one. Safe to call from any thread."""
         if self.loop is not None:
             with contextlib.suppress(RuntimeError):  # the client and its loop are closed
-                self.loop.call_soon_threadsafe(step)
+                self.loop.call_soon_threadsafe(callback)
 
     def _enqueue(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
-        with self._ending:
+        with self._close_lock:
             if not self._closed:
                 self._inbox.append(call)
-                if not self._is_woken:  # wake the loop only once, for all new calls
-                    self._is_woken = True
-                    loop.call_soon_threadsafe(self._take_inbox)
+                if not self._wakeup_pending:  # wake the loop only once, for all new calls
+                    self._wakeup_pending = True
+                    loop.call_soon_threadsafe(self._process_inbox)
                 return
         with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future is already done
-            call.future.set_exception(_closed_before(call))
+            call.future.set_exception(_closed_error(call))
 
-    def _take_inbox(self) -> None:
-        self._empty_inbox()
+    def _process_inbox(self) -> None:
+        self._drain_inbox()
         self.send()
 
-    def _empty_inbox(self) -> None:
-        self._is_woken = False  # set this first: `_enqueue` must schedule `_take_inbox` again for later calls
+    def _drain_inbox(self) -> None:
+        self._wakeup_pending = (
+            False  # set this first: `_enqueue` must schedule `_process_inbox` again for later calls
+        )
         while self._inbox:
             call = self._inbox.popleft()
             if call.future.done():  # it was cancelled, or one of its arguments has failed
@@ -171,43 +173,45 @@ class CallDriver:
             Overloaded, Unavailable: no answer came in time.
         """
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + timeout_s
+        deadline_s = loop.time() + timeout_s
         requests = []
         for submission in submissions:
-            requests.append(request := Request(loop.create_future(), submission, until_s))
+            requests.append(request := Request(loop.create_future(), submission, deadline_s))
             self._core.add(request)
-        if until_s < self._expiry_s:
-            self._expire_at(until_s)
+        if deadline_s < self._expiry_s:
+            self._expire_at(deadline_s)
         # The answers to one message wake all its callers, which often submit again. So send in the next turn of the
         # event loop. Otherwise the first new request would be sent alone, and the others would wait for its answer.
-        if not self._is_woken:
-            self._is_woken = True
-            loop.call_soon(self._take_inbox)
-        answers = []
+        if not self._wakeup_pending:
+            self._wakeup_pending = True
+            loop.call_soon(self._process_inbox)
+        outcomes = []
         try:
             for request in requests:
-                if (answer := await request.future) is None:
+                if (outcome := await request.future) is None:
                     raise self._core.last_error or errors.NodeUnreachable("no node answered in time")
-                answers.append(answer)
+                outcomes.append(outcome)
         except BaseException:
             for request in requests:
                 self._core.remove(request)
             raise
-        return answers
+        return outcomes
 
     def _expire_at(self, at_s: float) -> None:
         """Set the one timer of all requests. A timer for each would be a fifth of the cost of a submission."""
-        if self._expiry is not None:
-            self._expiry.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         self._expiry_s = at_s
-        self._expiry = asyncio.get_running_loop().call_at(at_s, self._expire) if at_s < math.inf else None
+        self._expiry_timer = (
+            asyncio.get_running_loop().call_at(at_s, self._expire) if at_s < math.inf else None
+        )
 
     def _expire(self) -> None:
         """Wake the callers whose timeout has passed."""
         now_s, next_s = self._now_s(), math.inf
         for request in self._core.requests:
-            if request.until_s > now_s:
-                next_s = min(next_s, request.until_s)
+            if request.deadline_s > now_s:
+                next_s = min(next_s, request.deadline_s)
             elif not request.future.done():
                 request.future.set_result(None)
         self._expire_at(max(next_s, now_s + MIN_EXPIRY_INTERVAL_S))
@@ -220,14 +224,14 @@ class CallDriver:
         """Fail all futures that have not ended. Their tasks continue, except those that were cancelled."""
         if self._closed:
             return
-        with self._ending:
+        with self._close_lock:
             self._closed = True
         try:
             with contextlib.suppress(TimeoutError):  # no node answers, so nothing can be cancelled
                 async with asyncio.timeout(FLUSH_TIMEOUT_S):
                     await self._flush_cancels()
         finally:  # also after Ctrl-C: every future must end
-            self._give_up(_closed_before)
+            self._fail_all(_closed_error)
             stopped = self._stop()
             self.notifier.close()
             self._completer.close()
@@ -241,17 +245,17 @@ class CallDriver:
         """Send a call when the futures among its arguments have ended."""
         loop = asyncio.get_running_loop()
 
-        def ended(_: concurrent.futures.Future[Any]) -> None:
+        def on_done(_: concurrent.futures.Future[Any]) -> None:
             with contextlib.suppress(RuntimeError):  # if the loop is closed, all calls have failed already
                 loop.call_soon_threadsafe(self._await_arguments, call)
 
-        unended = next((future for future in call.arguments if not future.done()), None)
-        if unended is None:
-            self._completer.run(partial(self._add_values, call, loop))
+        pending = next((future for future in call.arguments if not future.done()), None)
+        if pending is None:
+            self._completer.run(partial(self._bind_arguments, call, loop))
         else:
-            futures.add_inline_callback(unended, ended)
+            futures.add_inline_callback(pending, on_done)
 
-    def _add_values(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
+    def _bind_arguments(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
         """Replace the futures among a call's arguments by their results, and send the call.
 
         If one of these futures has failed, the call fails with the same error.
@@ -270,22 +274,22 @@ class CallDriver:
 
     def send(self) -> None:
         """See `connection.Observer`. Also call this after every event that can allow the core to send something."""
-        while self._stream.has_room and (actions := self._core.send(self._now_s())):
-            self._carry_out(actions)
+        while self._stream.is_writable and (actions := self._core.send(self._now_s())):
+            self._execute(actions)
         if self._core.is_idle:
             self.notifier.end_calls()
         else:
             self._stream.start()
         self._changed.set()
 
-    def _carry_out(self, actions: Iterable[Action]) -> None:
+    def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
             self._handlers[type(action)](action)
 
-    def _start_transfer(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
-        self._transfers.add(task)
-        task.add_done_callback(self._transfers.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _upload(self, calls: Sequence[Call]) -> None:
         """Store the blobs of these calls before they are sent. All of them read the same blobs."""
@@ -303,7 +307,7 @@ class CallDriver:
         # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
         asyncio.get_running_loop().call_soon(self.send)
 
-    async def _retry(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request until the cluster answers.
 
         Raises:
@@ -316,12 +320,12 @@ class CallDriver:
         def should_retry(error: errors.RaftdError) -> bool:
             if not isinstance(error, errors.Unavailable) or isinstance(error, errors.DiskFull):
                 return False
-            if self._now_s() - max(since_s, self._heard_at_s) >= self._unreachable_timeout_s:
-                raise self._fail_all(error) from error
+            if self._now_s() - max(since_s, self._last_contact_s) >= self._unreachable_timeout_s:
+                raise self._declare_lost(error) from error
             return True
 
-        result = await retry(ask, should_retry)
-        self.heard()
+        result = await retry(operation, should_retry)
+        self.on_contact()
         return result
 
     def _now_s(self) -> float:
@@ -329,24 +333,24 @@ class CallDriver:
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
-    def cancelled(self, future: Future[Any]) -> None:
+    def on_cancelled(self, future: Future[Any]) -> None:
         """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
-        self.soon(partial(self._cancel, future))
+        self.call_soon(partial(self._cancel, future))
 
-    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+    def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """Run a callback of a future that has ended, but never on the event loop."""
-        self._completer.call_back(fn, future)
+        self._completer.run_callback(fn, future)
 
     def _cancel(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
-        self._carry_out(self._core.cancel(future))
+        self._execute(self._core.cancel(future))
         self.send()
 
-    def cancel_id(self, ident: str) -> None:
+    def queue_cancel(self, ident: str) -> None:
         """Cancel a task or job, at the latest in `close`. Call this on the event loop."""
         self._to_cancel.append(ident)
-        if self._cancelling is None:
-            self._cancelling = asyncio.create_task(self._send_cancels())
+        if self._cancel_task is None:
+            self._cancel_task = asyncio.create_task(self._send_cancels())
 
     async def _send_cancels(self) -> None:
         try:
@@ -356,8 +360,8 @@ class CallDriver:
                 with contextlib.suppress(errors.ClusterLost):  # every future has failed already
                     await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
         finally:
-            if self._cancelling is asyncio.current_task():
-                self._cancelling = None
+            if self._cancel_task is asyncio.current_task():
+                self._cancel_task = None
 
     # --- connection.Observer -------------------------------------------------------------------------------
 
@@ -366,79 +370,79 @@ class CallDriver:
         """See `connection.Observer`."""
         return self._core.is_idle
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """See `connection.Observer`."""
         self._core.on_connected()
         self.send()
 
-    def received(self, response: pb.RunResponse) -> bool:
+    def on_response(self, response: pb.RunResponse) -> bool:
         """See `connection.Observer`."""
         actions = self._core.on_response(response, self._now_s())
-        is_served = bool(response.ended or response.replies or response.answers) and not any(
+        made_progress = bool(response.ended or response.replies or response.answers) and not any(
             isinstance(action, call_core.Reconnect) for action in actions
         )
-        if is_served:
-            self.heard()
-        self._carry_out(actions)
+        if made_progress:
+            self.on_contact()
+        self._execute(actions)
         self.send()
-        return is_served
+        return made_progress
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         """See `connection.Observer`."""
         self._core.on_disconnected()
 
-    def heard(self) -> None:
-        """Store the time at which a node has answered, for `interrupted`."""
-        self._heard_at_s = self._now_s()
+    def on_contact(self) -> None:
+        """Store the time at which a node has answered, for `on_unavailable`."""
+        self._last_contact_s = self._now_s()
 
-    def interrupted(self, why: errors.Unavailable) -> None:
+    def on_unavailable(self, error: errors.Unavailable) -> None:
         """Fail all futures if no node has answered for `unreachable_timeout_s` seconds."""
-        self._core.last_error = select_error(self._core.last_error, why)
-        if self._now_s() - self._heard_at_s >= self._unreachable_timeout_s:
-            self._fail_all(why)
+        self._core.last_error = select_error(self._core.last_error, error)
+        if self._now_s() - self._last_contact_s >= self._unreachable_timeout_s:
+            self._declare_lost(error)
 
-    def failed(self, error: errors.RaftdError) -> None:
+    def on_fatal_error(self, error: errors.RaftdError) -> None:
         """Fail all futures, because the cluster refuses to serve this client, for example because of a wrong token."""
-        self._give_up(lambda _: error)
+        self._fail_all(lambda _: error)
         self._stop()  # calls whose futures have failed must not be sent later
 
     # --- results ------------------------------------------------------------------------------------------------------
 
-    def _report(self, action: call_core.ReportStatus) -> None:
+    def _report_status(self, action: call_core.ReportStatus) -> None:
         if action.is_running:
             futures.mark_running(action.call.future)
         else:
-            self.note_python(action.call.future.task_id or "", action.call.template)
+            self.check_python_version(action.call.future.task_id or "", action.call.template)
         # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
         # task, for example the call itself. So tell it only now, when the cluster has accepted the call. Earlier, the
         # node might have started an unrelated task. Short calls need no notice: they end before they are reported.
         self.notifier.begin_calls()
 
-    def note_python(self, task_id: str, template: pb.Submission) -> None:
+    def check_python_version(self, task_id: str, template: pb.Submission) -> None:
         """Print a note if no node has the Python for an accepted call. Ask once for each set of required labels."""
         labels = frozenset(template.require.items() if template.require else ())
-        if labels not in self._explained:
-            self._explained.add(labels)
-            self._start_transfer(self._explain(pb.ExplainRequest(task_id=task_id)))
+        if labels not in self._checked_labels:
+            self._checked_labels.add(labels)
+            self._spawn(self._warn_python_mismatch(pb.ExplainRequest(task_id=task_id)))
 
-    async def _explain(self, request: pb.ExplainRequest) -> None:
+    async def _warn_python_mismatch(self, request: pb.ExplainRequest) -> None:
         with contextlib.suppress(errors.RaftdError):  # the call does not depend on the note
-            answer = await self._sender.call(lambda s: s.scheduler.Explain, request)
-            if WAITS_FOR_PYTHON in answer.summary:
-                log.warning("note: %s; try: start such a worker, or use their version", answer.summary)
+            response = await self._sender.call(lambda s: s.scheduler.Explain, request)
+            if WAITS_FOR_PYTHON in response.summary:
+                log.warning("note: %s; try: start such a worker, or use their version", response.summary)
 
-    def _answer(self, submitted: Call | Request, answer: Accepted | Exception) -> None:
-        if isinstance(submitted, Request):
-            if not submitted.future.done():  # otherwise the caller was cancelled
-                submitted.future.set_result(answer)
-        elif isinstance(answer, Exception):
-            self._completer.fail(submitted.future, answer)
+    def _resolve(self, op: Call | Request, outcome: Accepted | Exception) -> None:
+        if isinstance(op, Request):
+            if not op.future.done():  # otherwise the caller was cancelled
+                op.future.set_result(outcome)
+        elif isinstance(outcome, Exception):
+            self._completer.fail(op.future, outcome)
 
-    def _end_call(self, action: call_core.FinishCall) -> None:
+    def _finish_call(self, action: call_core.FinishCall) -> None:
         """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
         self._on_finished(action.call, action.end)
         if action.call.stage is Stage.FETCHING:
-            self._start_transfer(self._fetch(action.call, action.end))
+            self._spawn(self._fetch(action.call, action.end))
         else:
             self.complete(action.call.future, action.end, action.end.inline)
 
@@ -446,11 +450,11 @@ class CallDriver:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
             # Unpickle results of built-in types here, which is quick. `load_plain` fails for all others. Unpickling
-            # them can run the user's code, so `futures.end` does it on the callback thread.
+            # them can run the user's code, so `futures.set_outcome` does it on the callback thread.
             with contextlib.suppress(Exception):
                 self._completer.succeed(future, pickling.load_plain(data))
                 return
-        self._completer.run(partial(futures.end, future, end, data))
+        self._completer.run(partial(futures.set_outcome, future, end, data))
 
     def fail(self, future: Future[Any], error: BaseException) -> None:
         """Complete a future with an error. Call this on the event loop."""
@@ -468,25 +472,25 @@ class CallDriver:
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
-    def _fail_all(self, why: errors.Unavailable) -> errors.ClusterLost:
-        lost = errors.ClusterLost(
-            f"no node has answered for {self._unreachable_timeout_s:g} s: {why.message}. The calls that the cluster "
+    def _declare_lost(self, cause: errors.Unavailable) -> errors.ClusterLost:
+        error = errors.ClusterLost(
+            f"no node has answered for {self._unreachable_timeout_s:g} s: {cause.message}. The calls that the cluster "
             "has accepted go on, but this program no longer waits for them; a map with name= would wait",
-            why.try_,
+            cause.try_,
         )
         if self.on_lost is not None:
-            self.on_lost(lost)
-        self._give_up(lambda call: lost)
+            self.on_lost(error)
+        self._fail_all(lambda call: error)
         self._stop()  # the next call starts again with a new connection and the full timeout
-        return lost
+        return error
 
     def _stop(self) -> list[asyncio.Task[Any]]:
         """Cancel the asyncio tasks that send and receive calls, except the current one. Return them."""
-        under_way = (self._cancelling, *self._transfers)
-        self._cancelling = None
+        tasks = (self._cancel_task, *self._tasks)
+        self._cancel_task = None
         stopped = [
             task
-            for task in under_way
+            for task in tasks
             if task is not None and not task.done() and task is not asyncio.current_task()
         ]
         for task in stopped:
@@ -498,21 +502,21 @@ class CallDriver:
         while any(call.future.cancelled() for call in self._core.calls):
             self._changed.clear()
             await self._changed.wait()
-        if self._cancelling is not None:
-            await asyncio.shield(self._cancelling)
+        if self._cancel_task is not None:
+            await asyncio.shield(self._cancel_task)
 
-    def _give_up(self, because: Callable[[Call | Request], errors.RaftdError]) -> None:
-        self._empty_inbox()
-        for submitted in self._core.remove_all():
-            self._answer(submitted, because(submitted))
+    def _fail_all(self, make_error: Callable[[Call | Request], errors.RaftdError]) -> None:
+        self._drain_inbox()
+        for op in self._core.remove_all():
+            self._resolve(op, make_error(op))
         self._expire_at(math.inf)
         self.notifier.end_calls()
 
 
-def _closed_before(submitted: Call | Request) -> errors.ClientClosed:
-    if isinstance(submitted, Request):
+def _closed_error(op: Call | Request) -> errors.ClientClosed:
+    if isinstance(op, Request):
         return errors.ClientClosed("the client was closed before the cluster had answered")
-    if task_id := submitted.future.task_id:
+    if task_id := op.future.task_id:
         return errors.ClientClosed(f"the client was closed before {task_id} ended")
     return errors.ClientClosed(
         "the client was closed before the cluster acknowledged a call, so it may not run",

@@ -33,10 +33,10 @@ add_inline_callback = concurrent.futures.Future.add_done_callback
 class FutureOwner(Protocol):
     """What a future needs from the client that has created it."""
 
-    def cancelled(self, future: Future[Any]) -> None:
+    def on_cancelled(self, future: Future[Any]) -> None:
         """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
 
-    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+    def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """Run a callback of a future that has ended."""
 
 
@@ -62,8 +62,8 @@ class Future(concurrent.futures.Future[T]):
         self._loop_thread = 0
 
     def __repr__(self) -> str:
-        named = super().__repr__()
-        return named if self.task_id is None else named.replace(f"at {id(self):#x}", f"of {self.task_id}", 1)
+        text = super().__repr__()
+        return text if self.task_id is None else text.replace(f"at {id(self):#x}", f"of {self.task_id}", 1)
 
     def __reduce__(self) -> NoReturn:
         raise errors.InvalidArguments(
@@ -76,34 +76,34 @@ class Future(concurrent.futures.Future[T]):
         if not super().cancel():
             return False
         if self._owner is not None and not self._cancel_was_notified:
-            self._owner.cancelled(self)
+            self._owner.on_cancelled(self)
         return True
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
         """Call ``fn(future)`` when the call has ended; at once if it has ended already."""
         if self._owner is not None:
-            fn = partial(self._owner.call_back, fn)
+            fn = partial(self._owner.run_callback, fn)
         super().add_done_callback(fn)
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self._awaited().__await__()
+        return self._wait_async().__await__()
 
-    async def _awaited(self) -> T:
+    async def _wait_async(self) -> T:
         """Wait for the result on the running event loop.
 
         Do not use ``asyncio.wrap_future`` here: an asyncio future cannot contain a StopIteration. If the function
         raised one, the wait would never end.
         """
         loop = asyncio.get_running_loop()
-        ended = loop.create_future()
+        waiter = loop.create_future()
 
         def wake(_: concurrent.futures.Future[T]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
-                loop.call_soon_threadsafe(_wake, ended)
+                loop.call_soon_threadsafe(_wake, waiter)
 
         add_inline_callback(self, wake)
         try:
-            await ended
+            await waiter
         except asyncio.CancelledError:
             self.cancel()  # as with an asyncio task, cancelling the wait cancels the call
             raise
@@ -124,7 +124,7 @@ class Future(concurrent.futures.Future[T]):
             ResultUnreadable, ClusterLost, ClientClosed: this process cannot get the result.
             Exception: whatever the function raised.
         """
-        self._refuse_to_block()
+        self._check_deadlock()
         return super().result(timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
@@ -132,7 +132,7 @@ class Future(concurrent.futures.Future[T]):
 
         `timeout` and the raised errors are as for `result`.
         """
-        self._refuse_to_block()
+        self._check_deadlock()
         return super().exception(timeout)
 
     @property
@@ -140,7 +140,7 @@ class Future(concurrent.futures.Future[T]):
         """The exception of a call that has failed; otherwise None. Unlike `exception`, this never waits or raises."""
         return self._exception
 
-    def _refuse_to_block(self) -> None:
+    def _check_deadlock(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
             raise RuntimeError(
                 "this would block the event loop that receives the answer: await the future instead"
@@ -151,20 +151,20 @@ def extract_futures(
     args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any], list[concurrent.futures.Future[Any]]]:
     """Replace each future among the arguments by a `pickling.FutureValue`. Return the new arguments and the futures."""
-    found: list[concurrent.futures.Future[Any]] = []
+    futures: list[concurrent.futures.Future[Any]] = []
 
-    def replaced(argument: Any) -> Any:
+    def substitute(argument: Any) -> Any:
         if not isinstance(argument, concurrent.futures.Future):
             return argument
-        found.append(argument)
-        return pickling.FutureValue(len(found) - 1)
+        futures.append(argument)
+        return pickling.FutureValue(len(futures) - 1)
 
-    return tuple(map(replaced, args)), {name: replaced(one) for name, one in kwargs.items()}, found
+    return tuple(map(substitute, args)), {name: substitute(value) for name, value in kwargs.items()}, futures
 
 
-def _wake(ended: asyncio.Future[None]) -> None:
-    if not ended.done():
-        ended.set_result(None)
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 async def iter_completed(
@@ -176,41 +176,41 @@ async def iter_completed(
         WaitTimedOut: not all have ended within `timeout_s` seconds; they continue.
     """
     loop = asyncio.get_running_loop()
-    ended: deque[Future[T]] = deque()
-    more = asyncio.Event()
-    waiting = set(futures)
-    count = len(waiting)
-    is_woken = False  # whether the event loop is going to run `wake`
+    done: deque[Future[T]] = deque()
+    wakeup = asyncio.Event()
+    pending = set(futures)
+    count = len(pending)
+    wakeup_pending = False  # whether the event loop is going to run `wake`
 
     def wake() -> None:
-        nonlocal is_woken
-        is_woken = False
-        more.set()
+        nonlocal wakeup_pending
+        wakeup_pending = False
+        wakeup.set()
 
-    def end(future: concurrent.futures.Future[T]) -> None:
-        nonlocal is_woken
+    def on_done(future: concurrent.futures.Future[T]) -> None:
+        nonlocal wakeup_pending
         assert isinstance(future, Future)
-        ended.append(future)
-        if not is_woken:
-            is_woken = True
+        done.append(future)
+        if not wakeup_pending:
+            wakeup_pending = True
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
                 loop.call_soon_threadsafe(wake)
 
-    for future in waiting:
-        add_inline_callback(future, end)
+    for future in pending:
+        add_inline_callback(future, on_done)
     deadline = None if timeout_s is None else loop.time() + timeout_s
-    while waiting:
-        while not ended:
-            more.clear()
+    while pending:
+        while not done:
+            wakeup.clear()
             try:
                 async with asyncio.timeout_at(deadline):
-                    await more.wait()
+                    await wakeup.wait()
             except TimeoutError:
                 raise errors.WaitTimedOut(
-                    f"{len(waiting)} of {count} calls did not end within {timeout_s:g} s"
+                    f"{len(pending)} of {count} calls did not end within {timeout_s:g} s"
                 ) from None
-        future = ended.popleft()
-        waiting.discard(future)
+        future = done.popleft()
+        pending.discard(future)
         yield future
 
 
@@ -221,8 +221,8 @@ async def wait_all(
 
     If one fails and `return_exceptions` is False, return only that one, at once.
     """
-    async with contextlib.aclosing(iter_completed(futures, timeout_s)) as ended:
-        async for future in ended:
+    async with contextlib.aclosing(iter_completed(futures, timeout_s)) as done:
+        async for future in done:
             if not return_exceptions and (future.cancelled() or future.exception() is not None):
                 return (future,)
     return futures
@@ -254,9 +254,9 @@ class Completer:
     """
 
     def __init__(self) -> None:
-        self._steps: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._work_queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        # The id of the thread that is completing a future now; 0 means none. See `call_back`.
+        # The id of the thread that is completing a future now; 0 means none. See `run_callback`.
         self._completing_thread = 0
 
     def succeed(self, future: Future[Any], value: object) -> None:
@@ -273,7 +273,7 @@ class Completer:
             future.set_exception(error)
         self._completing_thread = 0
 
-    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+    def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """Run a callback of a future that has ended.
 
         If `succeed` or `fail` is completing the future, the current thread may be the client's event loop, which a
@@ -284,17 +284,17 @@ class Completer:
         else:
             fn(future)
 
-    def run(self, step: Callable[[], object]) -> None:
+    def run(self, work: Callable[[], object]) -> None:
         """Run a function on the callback thread, after all functions that were passed to `run` earlier."""
         if self._thread is None:
             # A daemon: a callback that hangs must not keep the process alive.
             self._thread = threading.Thread(target=self._run, name="raftctl-futures", daemon=True)
             self._thread.start()
-        self._steps.put(step)
+        self._work_queue.put(work)
 
     def close(self) -> None:
         """End the callback thread after it has run all functions that were passed to `run`."""
-        self._steps.put(None)
+        self._work_queue.put(None)
 
     def join(self, timeout_s: float | None) -> None:
         """Wait until the callback thread has ended, at most `timeout_s` seconds."""
@@ -302,12 +302,12 @@ class Completer:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        while (step := self._steps.get()) is not None:
+        while (work := self._work_queue.get()) is not None:
             try:
-                step()
+                work()
             except BaseException:  # also SystemExit: this thread must continue for the other futures
                 log.exception("a callback of a future failed")
-            del step  # `step` contains a result: free its memory before waiting for the next step
+            del work  # `step` contains a result: free its memory before waiting for the next step
 
 
 def bind_to_thread(future: Future[Any]) -> None:
@@ -331,7 +331,7 @@ def notify_cancelled(future: Future[Any]) -> None:
         future.set_running_or_notify_cancel()
 
 
-def end(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
+def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
     """Complete a future with the result or the error of its task. Do nothing if the future has already ended.
 
     This may execute the user's code: callbacks, and classes whose objects are in `data`.
@@ -353,23 +353,25 @@ def end(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
             if task.state == pb.TASK_STATE_SUCCEEDED:
                 future.set_result(pickling.load_value(task.task_id, data))
                 return
-            error = _error_of(task, data)
+            error = _decode_error(task, data)
         except errors.ResultUnreadable as unreadable:
             error = unreadable
         future.set_exception(error)
 
 
-def _error_of(task: pb.TaskEnd, data: bytes) -> BaseException:
-    because = f": {task.reason}" if task.reason else ""
-    try_ = f"raftctl logs {task.task_id}"
+def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
+    suffix = f": {task.reason}" if task.reason else ""
+    hint = f"raftctl logs {task.task_id}"
     if task.state == pb.TASK_STATE_CANCELLED:
-        return errors.TaskCancelled(f"{task.task_id} cancelled{because}", try_)
+        return errors.TaskCancelled(f"{task.task_id} cancelled{suffix}", hint)
     if data:
         error = pickling.load_error(task.task_id, data)
-        _, mark, nodes = task.reason.partition(MISSING_ON)
-        if mark and mark not in str(error):  # the error of a call that the function has made has it already
-            error.args = (f"{error}{mark}{nodes}",)
+        _, marker, nodes = task.reason.partition(MISSING_ON)
+        if marker and marker not in str(
+            error
+        ):  # the error of a call that the function has made has it already
+            error.args = (f"{error}{marker}{nodes}",)
             if isinstance(error, ImportError):
                 error.msg = error.args[0]
         return error
-    return errors.TaskFailed(f"{task.task_id} failed{because}", try_)
+    return errors.TaskFailed(f"{task.task_id} failed{suffix}", hint)

@@ -12,15 +12,17 @@ async def end_interpreters(sender: Sender, program: str) -> None:
     """Let the interpreters of a program exit. Raise WaitTimedOut if this takes longer than ``stop_grace_ms``."""
     request = pb.EndInterpretersRequest(program=program)
     now_s = asyncio.get_running_loop().time
-    sent_s: list[float] = []
-    answer = await sender.call(
-        lambda s: s.scheduler.EndInterpreters, request, before_send=lambda _: sent_s.append(now_s())
+    send_times_s: list[float] = []
+    response = await sender.call(
+        lambda s: s.scheduler.EndInterpreters, request, before_send=lambda _: send_times_s.append(now_s())
     )
-    while answer.has_more:
+    while response.has_more:
         await asyncio.sleep(POLL_INTERVAL_S)
-        answer = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
-        if now_s() >= sent_s[-1] + answer.grace_ms / 1000:  # also if none is left: they may have been killed
+        response = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
+        if (
+            now_s() >= send_times_s[-1] + response.grace_ms / 1000
+        ):  # also if none is left: they may have been killed
             raise errors.WaitTimedOut(
-                f"they did not exit within {answer.grace_ms} ms",
+                f"they did not exit within {response.grace_ms} ms",
                 "let their threads end, or raise the setting stop_grace_ms of the nodes",
             )

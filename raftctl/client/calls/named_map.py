@@ -47,19 +47,19 @@ class MapRegistry:
 
     def __init__(
         self,
-        calls: CallDriver,
+        driver: CallDriver,
         sender: Sender,
         fork_guard: ForkGuard,
         on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
     ) -> None:
-        self.calls = calls
+        self.driver = driver
         self.sender = sender
         self.fork_guard = fork_guard
         self.on_accepted = on_accepted
-        self.watcher = Watcher(sender.router, sender.timeout_s, calls.notifier)
+        self.watcher = Watcher(sender.router, sender.timeout_s, driver.notifier)
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
-        self.following: dict[NamedMap, asyncio.Task[None]] = {}
+        self.runners: dict[NamedMap, asyncio.Task[None]] = {}
         self.is_closed = False
 
     async def list_tasks(self, request: pb.ListRequest) -> AsyncGenerator[Task, None]:
@@ -70,27 +70,27 @@ class MapRegistry:
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
-        by_mark: dict[str, list[Task]] = {}
+        by_marker: dict[str, list[Task]] = {}
         newest = ""
         async for task in self.list_tasks(pb.ListRequest(name=name, owner=owner)):
-            mark = next((one for one in task.files if one.startswith(MAP_INPUT)), "")
-            if mark and (task.name, task.owner) == (name, owner):  # an empty filter selects all tasks
-                by_mark.setdefault(mark, []).append(task)
-                newest = mark if task.job_id or not newest else newest
+            marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
+            if marker and (task.name, task.owner) == (name, owner):  # an empty filter selects all tasks
+                by_marker.setdefault(marker, []).append(task)
+                newest = marker if task.job_id or not newest else newest
         if not newest:
             raise errors.JobNotFound(f"you have no map with the name {name!r}", "raftctl job list")
-        named = NamedMap(self, name, int(newest.rpartition("-")[2]))
-        named.resume(by_mark[newest])
-        return named.futures
+        named_map = NamedMap(self, name, int(newest.rpartition("-")[2]))
+        named_map.resume(by_marker[newest])
+        return named_map.futures
 
     async def close(self) -> None:
         """Fail all futures that have not ended. Their tasks continue."""
         self.is_closed = True
-        for named, following in self.following.items():
-            named.close()
-            following.cancel()
-        if self.following:
-            await asyncio.wait(self.following.values())
+        for named_map, runner in self.runners.items():
+            named_map.close()
+            runner.cancel()
+        if self.runners:
+            await asyncio.wait(self.runners.values())
 
 
 class NamedMap:
@@ -98,10 +98,10 @@ class NamedMap:
 
     def __init__(self, maps: MapRegistry, name: str, count: int) -> None:
         self._maps = maps
-        self._calls = maps.calls
+        self._driver = maps.driver
         self._name = name
-        self._open = {index: Future[Any](self) for index in range(count)}  # their tasks have not ended
-        self._indexes = {id(future): index for index, future in self._open.items()}
+        self._pending = {index: Future[Any](self) for index in range(count)}  # their tasks have not ended
+        self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
         self._accepted = concurrent.futures.Future[None]()
@@ -110,38 +110,40 @@ class NamedMap:
         self._job_id = ""  # the newest job
         self._first_number = 0  # of the first task in this job
         # Older tasks that have not succeeded. A large job creates its tasks bit by bit, so it may still retry them.
-        self._doubtful: dict[int, Task] = {}
+        self._earlier_failures: dict[int, Task] = {}
         self._seen: set[int] = set()
-        self._unwanted: set[int] = set()  # cancelled calls whose tasks may not have been created yet
+        self._deferred_cancels: set[int] = set()  # cancelled calls whose tasks may not have been created yet
         self._is_cancelled = False
         self._has_warned = False
-        self.kept: object = None  # see `Call`
+        self.refs: object = None  # see `Call`
 
     @property
     def futures(self) -> list[Future[Any]]:
         """The futures whose tasks have not ended, in order."""
-        return list(self._open.values())
+        return list(self._pending.values())
 
-    def prepare(self, template: pb.Submission, sent: PackedEnv, rows: MapInput) -> None:
+    def prepare(self, template: pb.Submission, env: PackedEnv, rows: MapInput) -> None:
         """Create the submission."""
-        message, count = self._message, len(self._open)
+        message, count = self._message, len(self._pending)
         message.CopyFrom(template)
         message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
         message.payload, blobs = rows.finish()
-        first, *others = blobs
+        first, *rest = blobs
         message.files[f"{MAP_INPUT}{os.urandom(8).hex()}-{count}"] = first
-        message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(others)})
-        self._blobs = {**sent.blobs, **blobs}
+        message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(rest)})
+        self._blobs = {**env.blobs, **blobs}
 
     def submit(self, timeout_s: float | None = None) -> None:
         """Submit the job. Outside of the client's event loop, wait until it is accepted, and raise a refusal."""
         self._maps.fork_guard.check()
-        if self._calls.adopt(self.futures):
+        if self._driver.adopt(self.futures):
             self._start(self._submit)
         else:
-            self._calls.soon(partial(self._start, self._submit))
+            self._driver.call_soon(partial(self._start, self._submit))
             try:
-                if self._maps.is_closed:  # checked after `soon`, because a stopped loop drops the callback
+                if (
+                    self._maps.is_closed
+                ):  # checked after `call_soon`, because a stopped loop drops the callback
                     raise errors.ClientClosed(
                         f"the client was closed while submitting the map {self._name}", "raftctl job list"
                     )
@@ -153,102 +155,102 @@ class NamedMap:
     def resume(self, tasks: list[Task]) -> None:
         """Follow the tasks of an earlier map, which are in ascending order. Call this on the event loop."""
         self._maps.fork_guard.check()
-        self._calls.adopt(self.futures)
+        self._driver.adopt(self.futures)
         for task in tasks:
-            self._open[task.array_index or 0].task_id = task.task_id
+            self._pending[task.array_index or 0].task_id = task.task_id
             if task.job_id and task.job_id != self._job_id:
                 self._job_id, self._first_number = task.job_id, parse_id(task.task_id)
         self._start(partial(self._resume, tasks))
 
     def cancel(self) -> None:
         """Cancel the job, also its running calls, unless all have ended. Safe to call from any thread."""
-        if unended := self.futures:
+        if unfinished := self.futures:
             self._is_cancelled = True
-            self._calls.soon(self._cancel_job)
-        for future in unended:
+            self._driver.call_soon(self._cancel_job)
+        for future in unfinished:
             if not future.cancel():
                 with contextlib.suppress(concurrent.futures.InvalidStateError):  # it has just ended
                     future.set_exception(errors.TaskCancelled(f"the map {self._name} was cancelled"))
 
     def close(self) -> None:
         """Fail the futures, because the client is closed."""
-        try_ = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
-        self._fail(errors.ClientClosed(f"the client was closed before the map {self._name} ended", try_))
+        hint = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
+        self._fail(errors.ClientClosed(f"the client was closed before the map {self._name} ended", hint))
 
-    def cancelled(self, future: Future[Any]) -> None:
+    def on_cancelled(self, future: Future[Any]) -> None:
         """See `futures.Owner`."""
-        self._calls.soon(partial(self._cancel_call, future))
+        self._driver.call_soon(partial(self._cancel_call, future))
 
-    def call_back(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+    def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """See `futures.Owner`."""
-        self._calls.call_back(fn, future)
+        self._driver.run_callback(fn, future)
 
     def _cancel_call(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
         index = self._indexes[id(future)]
-        if self._open.pop(index, None) is None or self._is_cancelled:
+        if self._pending.pop(index, None) is None or self._is_cancelled:
             return
         if future.task_id is not None:
-            self._calls.cancel_id(future.task_id)
+            self._driver.queue_cancel(future.task_id)
         if index not in self._seen:
-            self._unwanted.add(index)
+            self._deferred_cancels.add(index)
         self._cancel_job()
 
     def _cancel_job(self) -> None:
         """Cancel the job if none of its remaining calls is wanted. Only this reaches tasks that have no record yet."""
-        if self._job_id and (self._is_cancelled or (self._unwanted and not self._open)):
-            self._calls.cancel_id(self._job_id)
+        if self._job_id and (self._is_cancelled or (self._deferred_cancels and not self._pending)):
+            self._driver.queue_cancel(self._job_id)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
         if self._maps.is_closed:
             self.close()
         else:
-            following = self._maps.following[self] = asyncio.create_task(self._run(work))
-            following.add_done_callback(lambda _: self._maps.following.pop(self))
+            runner = self._maps.runners[self] = asyncio.create_task(self._run(work))
+            runner.add_done_callback(lambda _: self._maps.runners.pop(self))
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             async with self._group:
                 await work()
                 self._cancel_job()
-                for index in list(self._open):
-                    self._end(index, self._doubtful.get(index))
+                for index in list(self._pending):
+                    self._finish(index, self._earlier_failures.get(index))
         except ExceptionGroup as group:  # errors of any type: otherwise the futures would never end
             self._fail(group.exceptions[0])
 
     def _fail(self, error: BaseException) -> None:
-        unended = [one for one in (*self._open.values(), *self._fetching) if not one.done()]
-        self._open = {
-            index: one for index, one in self._open.items() if one.cancelled()
+        unfinished = [future for future in (*self._pending.values(), *self._fetching) if not future.done()]
+        self._pending = {
+            index: future for index, future in self._pending.items() if future.cancelled()
         }  # for `_cancel_call`
-        for future in unended:
-            self._calls.fail(future, error)
+        for future in unfinished:
+            self._driver.fail(future, error)
         if not self._accepted.done():
             self._accepted.set_exception(error)
 
     async def _submit(self) -> None:
         accepted = await retry(self._send, self._should_retry)
         self._maps.on_accepted(accepted, self._message)
-        self._calls.note_python(accepted.task_ids[0], self._message)
+        self._driver.check_python_version(accepted.task_ids[0], self._message)
         self._job_id, self._blobs = accepted.job_id, {}
-        for index, future in self._open.items():
+        for index, future in self._pending.items():
             future.task_id = accepted.task_ids[index]
         self._accepted.set_result(None)
-        await self._follow(WatchFilter(job_id=self._job_id))
+        await self._watch(WatchFilter(job_id=self._job_id))
 
     async def _send(self) -> Accepted:
         message = self._message
-        await self._calls.blobs.store(self._blobs)
-        if not self._open and not message.request_id:
+        await self._driver.blobs.store(self._blobs)
+        if not self._pending and not message.request_id:
             raise errors.TaskCancelled(f"the map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
-        answer = await self._maps.sender.call(
+        response = await self._maps.sender.call(
             lambda s: s.scheduler.Submit,
             pb.SubmitRequest(submissions=[message]),
             before_send=lambda request: set_request_age(request.submissions[0]),
         )
         try:
-            return wire.unwrap_reply(answer.replies[0])
+            return wire.unwrap_reply(response.replies[0])
         except errors.QueueFull:
             message.request_id = ""  # it could be too old when the queue has room
             raise
@@ -256,82 +258,82 @@ class NamedMap:
     async def _resume(self, tasks: list[Task]) -> None:
         job_ids = {task.job_id for task in tasks if task.job_id and not task.state.terminal}
         filters = [WatchFilter(job_id=job_id) for job_id in job_ids]
-        if singles := [task.task_id for task in tasks if not task.job_id and not task.state.terminal]:
-            filters.append(WatchFilter(task_ids=singles))
+        if task_ids := [task.task_id for task in tasks if not task.job_id and not task.state.terminal]:
+            filters.append(WatchFilter(task_ids=task_ids))
         while tasks:
-            self._take(tasks.pop())
+            self._apply_update(tasks.pop())
         if filters:
-            await asyncio.wait([self._group.create_task(self._follow(about)) for about in filters])
+            await asyncio.wait([self._group.create_task(self._watch(scope)) for scope in filters])
 
-    async def _follow(self, about: WatchFilter) -> None:
+    async def _watch(self, scope: WatchFilter) -> None:
         """Complete the futures of these tasks. Return when all have ended, or no future is left."""
-        while self._open:
-            unended, index = await retry(partial(self._read, about), self._should_retry)
-            if not unended:
+        while self._pending:
+            unfinished, index = await retry(partial(self._sync, scope), self._should_retry)
+            if not unfinished:
                 return
-            async with contextlib.aclosing(self._maps.watcher.watch(index + 1, about)) as batches:
+            async with contextlib.aclosing(self._maps.watcher.watch(index + 1, scope)) as batches:
                 async for batch in batches:
                     self._warn(batch.interruption)
                     for task in [change.task for change in batch.changes if change.task is not None]:
-                        self._take(task)
-                        (unended.discard if task.state.terminal else unended.add)(task.task_id)
-                    if batch.gap or not unended or not self._open:
+                        self._apply_update(task)
+                        (unfinished.discard if task.state.terminal else unfinished.add)(task.task_id)
+                    if batch.gap or not unfinished or not self._pending:
                         break
 
-    async def _read(self, about: WatchFilter) -> tuple[set[str], int]:
+    async def _sync(self, scope: WatchFilter) -> tuple[set[str], int]:
         """Take these tasks as they are now. Return those that have not ended, and the log index of the first answer."""
-        unended, index = set(), 0
-        with contextlib.suppress(errors.JobNotFound):  # all records were deleted, which `_end` reports
+        unfinished, index = set(), 0
+        with contextlib.suppress(errors.JobNotFound):  # all records were deleted, which `_finish` reports
             async for task in self._maps.list_tasks(
-                pb.ListRequest(job_id=about.job_id, task_ids=about.task_ids)
+                pb.ListRequest(job_id=scope.job_id, task_ids=scope.task_ids)
             ):
                 assert task.read is not None
                 index = index or task.read.applied_index
-                self._take(task)
+                self._apply_update(task)
                 if not task.state.terminal:
-                    unended.add(task.task_id)
-        return unended, index
+                    unfinished.add(task.task_id)
+        return unfinished, index
 
-    def _take(self, task: Task) -> None:
+    def _apply_update(self, task: Task) -> None:
         index, number = task.array_index or 0, parse_id(task.task_id)
         self._seen.add(index)
-        if index in self._unwanted:
-            self._unwanted.remove(index)
-            self._calls.cancel_id(task.task_id)
-        future = self._open.get(index)
+        if index in self._deferred_cancels:
+            self._deferred_cancels.remove(index)
+            self._driver.queue_cancel(task.task_id)
+        future = self._pending.get(index)
         if future is None or number < parse_id(future.task_id or task.task_id):
             return
         future.task_id = task.task_id
         if task.state is TaskState.RUNNING:
             futures.mark_running(future)
         elif task.state in (TaskState.FAILED, TaskState.CANCELLED) and number < self._first_number:
-            self._doubtful[index] = task
+            self._earlier_failures[index] = task
         elif task.state.terminal:
-            self._end(index, task)
+            self._finish(index, task)
 
-    def _end(self, index: int, task: Task | None) -> None:
-        future = self._open.pop(index)
+    def _finish(self, index: int, task: Task | None) -> None:
+        future = self._pending.pop(index)
         if task is None:
-            why = f"its task was cancelled before it was created, {errors.EVICTED}"
-            text = f"call {index} of the map {self._name} has no result: {why}"
-            self._calls.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
+            reason = f"its task was cancelled before it was created, {errors.EVICTED}"
+            text = f"call {index} of the map {self._name} has no result: {reason}"
+            self._driver.fail(future, errors.TaskNotFound(text, "run this call again, under a new name"))
             return
         end = pb.TaskEnd(task_id=task.task_id, state=wire.encode_state(task.state), reason=task.reason)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))
         else:
-            self._calls.complete(future, end, (task.result and task.result.inline) or b"")
+            self._driver.complete(future, end, (task.result and task.result.inline) or b"")
 
     async def _fetch(self, future: Future[Any], end: pb.TaskEnd, blob: BlobRef) -> None:
         try:
             data = await retry(
-                partial(self._calls.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry
+                partial(self._driver.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry
             )
         except errors.RaftdError as error:
-            self._calls.fail(future, error)
+            self._driver.fail(future, error)
         else:
-            self._calls.complete(future, end, data)
+            self._driver.complete(future, end, data)
         self._fetching.remove(future)
 
     def _should_retry(self, error: errors.RaftdError) -> bool:
@@ -341,9 +343,9 @@ class NamedMap:
         self._warn(error.message)
         return True
 
-    def _warn(self, why: str | None) -> None:
+    def _warn(self, reason: str | None) -> None:
         """Say once why the map waits. None means that the cluster has answered again."""
-        if why is not None and not self._has_warned:
+        if reason is not None and not self._has_warned:
             state = f"its job {self._job_id} goes on" if self._job_id else "it is not accepted yet"
-            log.warning("the map %s waits for the cluster, and %s: %s", self._name, state, why)
-        self._has_warned = why is not None
+            log.warning("the map %s waits for the cluster, and %s: %s", self._name, state, reason)
+        self._has_warned = reason is not None

@@ -65,45 +65,45 @@ class TaskProgress:
         self._name = name
         self._total = total
         self._now_s = now_s
-        self._ended = self._running = self._failed = 0
+        self._finished = self._running = self._failed = 0
         self._paused = False
         # The time of the first update, and how many tasks had ended by then.
-        self._first: tuple[float, int] | None = None
-        self._latest_s = 0.0  # when the number of ended tasks changed last
+        self._baseline: tuple[float, int] | None = None
+        self._last_finish_s = 0.0  # when the number of ended tasks changed last
 
     def update(self, *, finished: int, running: int, failed: int, paused: bool = False) -> None:
         """Set how many tasks have finished in any way, how many run now, and how many have failed."""
         now_s = self._now_s()
         self._paused = paused
-        if self._first is None or paused:  # the time of a pause says nothing about the speed
-            self._first = now_s, finished
-        if finished != self._ended:
-            self._latest_s = now_s
-        self._ended, self._running, self._failed = finished, running, failed
+        if self._baseline is None or paused:  # the time of a pause says nothing about the speed
+            self._baseline = now_s, finished
+        if finished != self._finished:
+            self._last_finish_s = now_s
+        self._finished, self._running, self._failed = finished, running, failed
 
-    def _left_s(self) -> float | None:
+    def _eta_s(self) -> float | None:
         """Return the time until the last task ends, if the next tasks end as fast as those before; None if unknown."""
-        if self._first is None or self._ended <= self._first[1]:
+        if self._baseline is None or self._finished <= self._baseline[1]:
             return None
-        began_s, ended_before = self._first
-        each_s = (self._latest_s - began_s) / (self._ended - ended_before)
-        return (self._total - self._ended) * each_s - (self._now_s() - self._latest_s)
+        started_s, initial_count = self._baseline
+        per_task_s = (self._last_finish_s - started_s) / (self._finished - initial_count)
+        return (self._total - self._finished) * per_task_s - (self._now_s() - self._last_finish_s)
 
     def __rich__(self) -> Text:
         from rich.text import Text
 
         line = Text(f"{self._name} ", no_wrap=True, overflow="ellipsis")
-        line.append_text(render_bar(self._ended / self._total if self._total else 1.0, BAR_WIDTH))
-        line.append(f" {self._ended}/{self._total}, ")
+        line.append_text(render_bar(self._finished / self._total if self._total else 1.0, BAR_WIDTH))
+        line.append(f" {self._finished}/{self._total}, ")
         line.append("" if self.is_disconnected else f"{self._running} running, ")
         line.append(f"{self._failed} failed", style="red" if self._failed else "")
         if self.is_disconnected:
             return line.append("; no connection, but accepted calls go on")
-        left_s = self._left_s()
+        eta_s = self._eta_s()
         if self._paused:
             line.append(", paused", style="yellow")
-        elif left_s is not None and self._ended < self._total:
-            line.append(f", {format_rough_duration(left_s)} left")
+        elif eta_s is not None and self._finished < self._total:
+            line.append(f", {format_rough_duration(eta_s)} left")
         return line
 
 
@@ -117,14 +117,14 @@ class CallProgress:
 
     def __init__(self, futures: Sequence[Future[Any]]) -> None:
         self._total = len(futures)
-        self._alive = weakref.WeakSet(futures)
+        self._futures = weakref.WeakSet(futures)
         self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
         self._lost: list[None] = []  # the same for calls whose end is unknown
         self._line = TaskProgress(pluralize(self._total, "call"), self._total)
         for future in futures:
-            add_inline_callback(future, self._note_end)
+            add_inline_callback(future, self._on_done)
 
-    def _note_end(self, future: concurrent.futures.Future[Any]) -> None:
+    def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
         if isinstance(error, ClusterLost) and not isinstance(error.__cause__, RemoteTraceback):
             self._lost.append(None)
@@ -134,10 +134,10 @@ class CallProgress:
 
     def refresh(self) -> TaskProgress:
         """Return the line with the present counts."""
-        unended = [future for future in self._alive if not future.done()]
-        running = sum(future.running() for future in unended)
+        pending = [future for future in self._futures if not future.done()]
+        running = sum(future.running() for future in pending)
         self._line.update(
-            finished=self._total - len(unended) - len(self._lost), running=running, failed=len(self._failed)
+            finished=self._total - len(pending) - len(self._lost), running=running, failed=len(self._failed)
         )
         return self._line
 
@@ -146,7 +146,7 @@ class CallProgress:
 def show_progress(progress: CallProgress) -> Iterator[None]:
     """Show the progress of calls while the block runs, if stdout is a terminal or a notebook."""
     if (display := _notebook_display()) is not None:
-        with _showing_in_notebook(progress, display):
+        with _show_in_notebook(progress, display):
             yield
         return
     from rich.errors import LiveError
@@ -169,21 +169,21 @@ def _notebook_display() -> Callable[..., Any] | None:
 
 
 @contextlib.contextmanager
-def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> Iterator[None]:
+def _show_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> Iterator[None]:
     """Show the progress as one line of text, which is updated in place. Its last state stays in the notebook.
 
     rich would need the package ipywidgets for this.
     """
 
-    def line() -> dict[str, str]:
+    def render() -> dict[str, str]:
         return {"text/plain": progress.refresh().__rich__().plain}
 
-    iter_with_progress = display(line(), raw=True, display_id=True)
-    ended = threading.Event()
+    handle = display(render(), raw=True, display_id=True)
+    stop = threading.Event()
 
     def update() -> None:
-        while not ended.wait(1 / REFRESH_HZ):
-            iter_with_progress.update(line(), raw=True)
+        while not stop.wait(1 / REFRESH_HZ):
+            handle.update(render(), raw=True)
 
     # The context says to which cell of the notebook the output belongs.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(update,), daemon=True)
@@ -191,9 +191,9 @@ def _showing_in_notebook(progress: CallProgress, display: Callable[..., Any]) ->
     try:
         yield
     finally:
-        ended.set()
+        stop.set()
         thread.join()
-        iter_with_progress.update(line(), raw=True)
+        handle.update(render(), raw=True)
 
 
 def iter_with_progress(results: Iterator[T], progress: CallProgress) -> Generator[T]:

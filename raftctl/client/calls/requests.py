@@ -21,7 +21,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 
 # `raftctl submit --file` appends the position of the task in the file, such as ``-3``, to its own request id.
-_ID = re.compile(r"([0-9a-f]{12})-[0-9a-f]{20}(?:-\d+)?")
+_ID_PATTERN = re.compile(r"([0-9a-f]{12})-[0-9a-f]{20}(?:-\d+)?")
 # This clock continues while the machine sleeps.
 _ELAPSED_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -33,30 +33,30 @@ def _elapsed_ms() -> int:
     return time.clock_gettime_ns(_ELAPSED_CLOCK) // 1_000_000
 
 
-_BEGAN_MS = max(1, time.time_ns() // 1_000_000) - _elapsed_ms()
+_CLOCK_OFFSET_MS = max(1, time.time_ns() // 1_000_000) - _elapsed_ms()
 
 
-def _date_ms() -> int:
+def _wall_clock_ms() -> int:
     """Return the current date in milliseconds. If the clock is set while this process runs, that has no effect."""
-    return _BEGAN_MS + _elapsed_ms()
+    return _CLOCK_OFFSET_MS + _elapsed_ms()
 
 
-_IMPORTED_MS = _date_ms()
+_IMPORTED_MS = _wall_clock_ms()
 
 
 _ID_BITS = 80
 
 
-_numbers: list[itertools.count[int]] = []
+_counter: list[itertools.count[int]] = []
 
 
-def _begin_at_random() -> None:
+def _seed_counter() -> None:
     """Let the ids of this process begin at a random number. A fork calls this, too, so that its ids differ."""
-    _numbers[:] = [itertools.count(int.from_bytes(os.urandom(_ID_BITS // 8)))]
+    _counter[:] = [itertools.count(int.from_bytes(os.urandom(_ID_BITS // 8)))]
 
 
-_begin_at_random()
-os.register_at_fork(after_in_child=_begin_at_random)
+_seed_counter()
+os.register_at_fork(after_in_child=_seed_counter)
 
 
 def new_request_id() -> str:
@@ -65,13 +65,13 @@ def new_request_id() -> str:
     The bits count up from a random number. New random bits for each id would give up the interpreter's lock each time,
     and wait until the thread of the caller releases it.
     """
-    return f"{_date_ms():012x}-{next(_numbers[0]) % (1 << _ID_BITS):020x}"
+    return f"{_wall_clock_ms():012x}-{next(_counter[0]) % (1 << _ID_BITS):020x}"
 
 
 def is_generated_id(request_id: str) -> bool:
     """Return whether `new_request_id` made this id in this process, so that no user can have chosen it."""
-    made = _ID.fullmatch(request_id)
-    return made is not None and int(made.group(1), 16) >= _IMPORTED_MS
+    match = _ID_PATTERN.fullmatch(request_id)
+    return match is not None and int(match.group(1), 16) >= _IMPORTED_MS
 
 
 def encode_submission(submission: Submission) -> pb.Submission:
@@ -92,7 +92,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
 
 
 def encode_submissions(
-    submissions: Sequence[Submission], surroundings: RuntimeEnv
+    submissions: Sequence[Submission], runtime_env: RuntimeEnv
 ) -> tuple[Iterable[pb.Submission], Mapping[int, InvalidRequest], Mapping[str, bytes]]:
     """Convert submissions to messages.
 
@@ -110,10 +110,10 @@ def encode_submissions(
             messages[position] = encode_submission(submission)
         except InvalidRequest as error:
             invalid[position] = error
-    blobs, failed = surroundings.add_to_all(messages, submissions)
-    for position in failed:
+    blobs, failures = runtime_env.add_to_all(messages, submissions)
+    for position in failures:
         del messages[position]
-        invalid[position] = failed[position]
+        invalid[position] = failures[position]
     return messages.values(), invalid, blobs
 
 
@@ -123,8 +123,8 @@ def request_age_ms(request_id: str) -> int | None:
     Returns:
         None if the age is not known: the id has another format, or the clock of this machine was set back.
     """
-    made = _ID.fullmatch(request_id)
-    age = -1 if made is None else _date_ms() - int(made.group(1), 16)
+    match = _ID_PATTERN.fullmatch(request_id)
+    age = -1 if match is None else _wall_clock_ms() - int(match.group(1), 16)
     return None if age < 0 else age
 
 
@@ -153,7 +153,7 @@ class RequestBudget:
         self._task_count = 0
         self._size_bytes = 0
 
-    def takes(self, message: pb.Submission) -> bool:
+    def try_add(self, message: pb.Submission) -> bool:
         """Count a submission, and return whether it fits into the request.
 
         If it does not fit, the caller must send the request without it, and create a new `RequestBudget` for the next request.
@@ -170,15 +170,15 @@ class RequestBudget:
 
 def split_batches(submissions: Sequence[Submission]) -> Iterator[Sequence[Submission]]:
     """Split submissions into batches, each of which fits into one request."""
-    start, room = 0, RequestBudget()
+    start, budget = 0, RequestBudget()
     for end, submission in enumerate(submissions):
         try:
             message = wire.encode_submission(submission)
         except InvalidRequest:
             continue  # an invalid submission is refused before it is sent, so it takes no space in a request
-        if not room.takes(message):
+        if not budget.try_add(message):
             yield submissions[start:end]
-            start, room = end, RequestBudget()
-            room.takes(message)
+            start, budget = end, RequestBudget()
+            budget.try_add(message)
     if start < len(submissions):
         yield submissions[start:]

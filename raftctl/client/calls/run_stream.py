@@ -28,25 +28,25 @@ class StreamObserver(Protocol):
     def is_idle(self) -> bool:
         """Whether no connection is needed now."""
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """A connection is open. `RunStream.write` can be called."""
 
     def send(self) -> None:
         """The connection has room for more messages."""
 
-    def received(self, response: pb.RunResponse) -> bool:
+    def on_response(self, response: pb.RunResponse) -> bool:
         """The cluster has sent a message. Return whether it serves this client."""
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         """The connection has ended, or could not be opened. Messages may have been lost."""
 
-    def heard(self) -> None:
+    def on_contact(self) -> None:
         """A node has answered."""
 
-    def interrupted(self, why: errors.Unavailable) -> None:
+    def on_unavailable(self, error: errors.Unavailable) -> None:
         """A node did not answer or cannot accept tasks now. Other nodes are tried next."""
 
-    def failed(self, error: errors.RaftdError) -> None:
+    def on_fatal_error(self, error: errors.RaftdError) -> None:
         """The cluster refuses to serve this client. Nothing is tried until `start` is called again."""
 
 
@@ -63,105 +63,105 @@ class RunStream:
         self._observer = observer
         self._received_at_s = 0.0
         self._metadata: tuple[tuple[str, str], ...] = ()  # that of the stream
-        self._serving: asyncio.Task[None] | None = None
-        self._end: asyncio.Future[None]  # done when the stream must end
+        self._task: asyncio.Task[None] | None = None
+        self._aborted: asyncio.Future[None]  # done when the stream must end
         # This includes the message that is being written. It is None without a stream.
-        self._unsent: deque[pb.RunRequest] | None = None
-        self._has_unsent = asyncio.Event()
+        self._outbox: deque[pb.RunRequest] | None = None
+        self._outbox_ready = asyncio.Event()
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether `write` can be called now. If not, `StreamObserver.send` is called later.
 
         There is no room while a message is being written. So calls collect in the core, and share the next message.
         """
-        return self._unsent is not None and not self._unsent
+        return self._outbox is not None and not self._outbox
 
     def write(self, message: pb.RunRequest) -> None:
         """Send a message."""
-        assert self._unsent is not None, "`has_room` must be True"
-        if self._metadata != self._router.metadata and not self._end.done():
+        assert self._outbox is not None, "`has_room` must be True"
+        if self._metadata != self._router.metadata and not self._aborted.done():
             # A stream acts for the attempt that opened it, and another attempt uses this client now. The core sends
             # the message again on the next stream.
-            self._end.set_result(None)
-        self._unsent.append(message)
-        self._has_unsent.set()
+            self._aborted.set_result(None)
+        self._outbox.append(message)
+        self._outbox_ready.set()
 
     def start(self) -> None:
         """Open a connection, unless there is one."""
-        if self._serving is None:
-            self._serving = asyncio.create_task(self._serve())
+        if self._task is None:
+            self._task = asyncio.create_task(self._run())
 
-    def reconnect(self, why: Exception) -> None:
+    def reconnect(self, error: Exception) -> None:
         """End the connection with this error, and use the next node."""
-        if not self._end.done():
-            self._end.set_exception(why)
+        if not self._aborted.done():
+            self._aborted.set_exception(error)
 
     def stop(self) -> list[asyncio.Task[None]]:
         """Close the connection. Return the asyncio tasks that the caller must wait for."""
-        serving, self._serving = self._serving, None
-        if serving is None or serving is asyncio.current_task():
+        task, self._task = self._task, None
+        if task is None or task is asyncio.current_task():
             return []
-        serving.cancel()
-        return [serving]
+        task.cancel()
+        return [task]
 
     # --- connections --------------------------------------------------------------------------------------------------
 
-    async def _serve(self) -> None:
-        self._observer.heard()  # the timeout for unreachable nodes counts from now, not from the last answer
-        tries = Failover(self._router, prefer="leader")
+    async def _run(self) -> None:
+        self._observer.on_contact()  # the timeout for unreachable nodes counts from now, not from the last answer
+        failover = Failover(self._router, prefer="leader")
         try:
-            while self._serving is asyncio.current_task() and not self._observer.is_idle:
+            while self._task is asyncio.current_task() and not self._observer.is_idle:
                 try:
-                    await self._stream(await tries.next(), tries)
-                    tries.restart()  # another node may lead now, and it may have failed in this round
+                    await self._run_stream(await failover.next(), failover)
+                    failover.restart()  # another node may lead now, and it may have failed in this round
                 except errors.Unavailable as error:
-                    self._observer.interrupted(error)
-                    await tries.on_failure(error)
+                    self._observer.on_unavailable(error)
+                    await failover.on_failure(error)
         except errors.RaftdError as error:
-            self._observer.failed(error)
+            self._observer.on_fatal_error(error)
         finally:
-            if self._serving is asyncio.current_task():
-                self._serving = None
+            if self._task is asyncio.current_task():
+                self._task = None
 
-    async def _stream(self, address: str, tries: Failover) -> None:
+    async def _run_stream(self, address: str, failover: Failover) -> None:
         """Use a stream to this node until the stream is idle, or until another node leads."""
         self._metadata = self._router.metadata
         stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._metadata))
         self._received_at_s = time.monotonic()
-        self._end = asyncio.get_running_loop().create_future()
-        works = [
-            asyncio.ensure_future(work)
-            for work in (
+        self._aborted = asyncio.get_running_loop().create_future()
+        tasks = [
+            asyncio.ensure_future(task)
+            for task in (
                 self._write(stream),
-                self._read(stream, tries),
+                self._read(stream, failover),
                 wait_for_new_leader(
-                    self._router, address, self._report
+                    self._router, address, self._on_probe
                 ),  # a paused leader cannot end the stream
-                self._until_idle(),
-                self._end,
+                self._wait_until_idle(),
+                self._aborted,
             )
         ]
         try:
             with self._router.map_errors(address):
-                done, _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
-                for work in done:
-                    work.result()
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    task.result()
         finally:
             stream.call.cancel()
-            for work in works:
-                work.cancel()
-            self._unsent = None
-            self._observer.disconnected()
-            await asyncio.gather(*works, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            self._outbox = None
+            self._observer.on_disconnected()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _report(self, why: errors.Unavailable | None) -> None:
-        if why is None:
-            self._observer.heard()
+    def _on_probe(self, error: errors.Unavailable | None) -> None:
+        if error is None:
+            self._observer.on_contact()
         else:
-            self._observer.interrupted(why)
+            self._observer.on_unavailable(error)
 
-    async def _until_idle(self) -> None:
+    async def _wait_until_idle(self) -> None:
         """Return when the stream was not needed for `IDLE_TIMEOUT_S` seconds."""
         while True:
             await asyncio.sleep(IDLE_TIMEOUT_S)
@@ -173,20 +173,20 @@ class RunStream:
     async def _write(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
         """Send messages until the stream ends."""
         await stream.call.wait_for_connection()
-        unsent = self._unsent = deque()
-        self._observer.connected()
+        outbox = self._outbox = deque()
+        self._observer.on_connected()
         while True:
-            self._has_unsent.clear()
-            while unsent and not self._end.done():
-                await stream.write(unsent[0])
-                unsent.popleft()
+            self._outbox_ready.clear()
+            while outbox and not self._aborted.done():
+                await stream.write(outbox[0])
+                outbox.popleft()
                 self._observer.send()
-            await self._has_unsent.wait()
+            await self._outbox_ready.wait()
 
-    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse], tries: Failover) -> None:
+    async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse], failover: Failover) -> None:
         """Receive messages until the stream ends."""
         while True:
             response = await stream.read()
             self._received_at_s = time.monotonic()
-            if self._observer.received(response):
-                tries.restart()
+            if self._observer.on_response(response):
+                failover.restart()

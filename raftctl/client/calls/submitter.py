@@ -59,13 +59,13 @@ class CallSubmitter:
     ) -> None:
         self.maps = maps
         self._check_fork = maps.fork_guard.check
-        self._calls = maps.calls  # sends the calls of the client, and completes their futures
+        self._driver = maps.driver  # sends the calls of the client, and completes their futures
         self.runtime_env = runtime_env
         self.template = template
         # Functions are usually called many times. So store the message for each function name, without the arguments.
         # The messages and the environment that they contain are replaced together, because threads share them.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
-        self._in_batch = threading.local()  # empty outside of `batch`
+        self._batch_state = threading.local()  # empty outside of `batch`
         self._warned: set[str] = set()  # the names of functions whose calls are large
 
     def prepare_map(
@@ -75,20 +75,20 @@ class CallSubmitter:
         name = self.template.name
         if not name or not callable(fn):
             return rows
-        sent, pickled = self.runtime_env.pack(), MapInput()
-        pickled.add(pickling.dump_value(fn, sent.by_name))
-        read = []
+        env, pickled = self.runtime_env.pack(), MapInput()
+        pickled.add(pickling.dump_value(fn, env.by_name))
+        consumed = []
         for row in rows:
-            read.append(row)
-            if any(isinstance(one, concurrent.futures.Future) for one in row):
-                return chain(read, rows)
-            pickled.add(pickling.dump_value(row, sent.by_name))
-        if not read:
-            return read
-        named = NamedMap(self.maps, name, len(read))
-        named.prepare(self._get_message(name, sent), sent, pickled)
-        named.kept = (fn, read) if "multiprocessing.managers" in sys.modules else None
-        return named
+            consumed.append(row)
+            if any(isinstance(arg, concurrent.futures.Future) for arg in row):
+                return chain(consumed, rows)
+            pickled.add(pickling.dump_value(row, env.by_name))
+        if not consumed:
+            return consumed
+        named_map = NamedMap(self.maps, name, len(consumed))
+        named_map.prepare(self._get_message(name, env), env, pickled)
+        named_map.refs = (fn, consumed) if "multiprocessing.managers" in sys.modules else None
+        return named_map
 
     @contextmanager
     def batch(self) -> Iterator[None]:
@@ -96,20 +96,20 @@ class CallSubmitter:
 
         Finding out whether these have changed takes a third of the time that this process needs for a call.
         """
-        self._in_batch.is_open = True
+        self._batch_state.is_open = True
         try:
             yield
         finally:
-            vars(self._in_batch).clear()
+            vars(self._batch_state).clear()
 
-    def _find_surroundings(self) -> PackedEnv:
-        batch = vars(self._in_batch)
+    def _pack_env(self) -> PackedEnv:
+        batch = vars(self._batch_state)
         if not batch:
             return self.runtime_env.pack()
-        if "sent" not in batch:
-            batch["sent"] = self.runtime_env.pack()
-        found: PackedEnv = batch["sent"]
-        return found
+        if "env" not in batch:
+            batch["env"] = self.runtime_env.pack()
+        env: PackedEnv = batch["env"]
+        return env
 
     def with_options(self, **options: Any) -> CallSubmitter:
         """Return a caller whose calls have these options. An option is a field of `Submission`, such as ``retries``.
@@ -123,24 +123,26 @@ class CallSubmitter:
             TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
             InvalidRequest: there is no such directory, or the value of an option is invalid.
         """
-        known = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
-        for name in options.keys() - known - {"send_modules", "setup"}:
-            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(known))}")
-        given = Submission("python", **{name: options[name] for name in known & options.keys()})
-        wire.encode_submission(given)  # refuse an invalid option once, and not in each call
-        options = {name: getattr(given, name, value) for name, value in options.items()}
-        names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
-        own: dict[str, Any] = {name: options.pop(name) for name in names & options.keys()}
+        valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
+        for name in options.keys() - valid_names - {"send_modules", "setup"}:
+            raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(valid_names))}")
+        parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
+        wire.encode_submission(parsed)  # refuse an invalid option once, and not in each call
+        options = {name: getattr(parsed, name, value) for name, value in options.items()}
+        env_names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
+        env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
-            own["send_modules"] = False  # the task already gets all modules with the files of its project
-        runtime_env = self.runtime_env.with_options(**own) if own else self.runtime_env
+            env_options["send_modules"] = (
+                False  # the task already gets all modules with the files of its project
+            )
+        runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
         return CallSubmitter(self.maps, runtime_env, replace(self.template, **options))
 
     @property
     def allows_chunking(self) -> bool:
         """Whether several calls may run in one task: no option, such as ``retries``, is meant for each call."""
-        shared = {name: getattr(self.template, name) for name in _CHUNK_SAFE_OPTIONS}
-        return replace(DEFAULT_TEMPLATE, **shared) == self.template and not self.runtime_env.is_private
+        safe_options = {name: getattr(self.template, name) for name in _CHUNK_SAFE_OPTIONS}
+        return replace(DEFAULT_TEMPLATE, **safe_options) == self.template and not self.runtime_env.is_private
 
     def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return a new call, without sending it. If it cannot be pickled, its future fails."""
@@ -149,12 +151,12 @@ class CallSubmitter:
                 f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
                 "Client().submit(Submission('shell', ('echo', 'hello')))"
             )
-        future = Future[T](self._calls)
+        future = Future[T](self._driver)
         try:
-            sent = self._find_surroundings()
-            message = self._get_message(self.template.name or pickling.function_name(fn), sent)
-            args, kwargs, awaited = futures.extract_futures(args, kwargs)
-            pickled = pickle_call(fn, args, kwargs, by_name=sent.by_name)
+            env = self._pack_env()
+            message = self._get_message(self.template.name or pickling.function_name(fn), env)
+            args, kwargs, dependencies = futures.extract_futures(args, kwargs)
+            pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
         except Exception as error:  # pickling runs code of the user's classes, which can raise anything
             future.set_exception(error)
             return Call(future, pb.Submission(), NO_CALL)
@@ -162,21 +164,21 @@ class CallSubmitter:
             self._warned.add(message.name)
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
         # A manager deletes an object with its last proxy, which may be among the arguments.
-        kept = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
-        return Call(future, message, pickled, sent.blobs, awaited, kept=kept)
+        refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
+        return Call(future, message, pickled, env.blobs, dependencies, refs=refs)
 
-    def _get_message(self, name: str, sent: PackedEnv) -> pb.Submission:
+    def _get_message(self, name: str, env: PackedEnv) -> pb.Submission:
         """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
-        cached_for, messages = self._messages
-        if sent is not cached_for:
+        cached_env, messages = self._messages
+        if env is not cached_env:
             messages = {}
-            self._messages = (sent, messages)
+            self._messages = (env, messages)
         message = messages.get(name)
         if message is None:
-            priority = self.template.priority + self._calls.notifier.priority
+            priority = self.template.priority + self._driver.notifier.priority
             message = wire.encode_submission(replace(self.template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
-            sent.add_to(message)
+            env.add_to(message)
             message.refuse_other_python = self.runtime_env.is_local
             messages[name] = message
         return message
@@ -186,5 +188,5 @@ class CallSubmitter:
         future = call.future
         if not future.done():
             self._check_fork()
-            self._calls.start(call)
+            self._driver.start(call)
         return future

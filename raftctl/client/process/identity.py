@@ -9,7 +9,7 @@ import threading
 from raftctl.client import errors
 from raftd.tasks import surroundings
 
-_names: dict[int, str] = {}  # by process id, so that a fork gets its own name
+_program_ids: dict[int, str] = {}  # by process id, so that a fork gets its own name
 
 
 def new_program_id() -> str:
@@ -25,7 +25,9 @@ def current_program_id() -> str:
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return surroundings.entered()[0] or _names.get(pid) or _names.setdefault(pid, new_program_id())
+    return (
+        surroundings.entered()[0] or _program_ids.get(pid) or _program_ids.setdefault(pid, new_program_id())
+    )
 
 
 class ForkGuard:
@@ -36,8 +38,8 @@ class ForkGuard:
     """
 
     def __init__(self) -> None:
-        for needed in (threading.get_ident, socket.socket):
-            if (package := needed.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+        for primitive in (threading.get_ident, socket.socket):
+            if (package := primitive.__module__.partition(".")[0]) in ("gevent", "eventlet"):
                 raise errors.RaftdError(
                     f"a client needs the threads and sockets of Python, but {package} has replaced them",
                     f"submit from a process that {package} has not patched",

@@ -15,7 +15,7 @@ from raftctl.client.process.identity import ForkGuard
 T = TypeVar("T")
 
 
-async def _nothing() -> None:
+async def _noop() -> None:
     """Do nothing. The default of `LoopThread.close`."""
 
 
@@ -23,36 +23,36 @@ class LoopThread:
     """The event loop of a `Client`. It can be used by several threads at the same time."""
 
     def __init__(self) -> None:
-        self._home = ForkGuard()
+        self._fork_guard = ForkGuard()
         self.loop = asyncio.new_event_loop()
         self._closing = False
-        self._ending = threading.RLock()  # held so that no coroutine starts while `close` stops the loop
-        self._thread = threading.Thread(target=self._serve, name="raftctl-client", daemon=True)
+        self._close_lock = threading.RLock()  # held so that no coroutine starts while `close` stops the loop
+        self._thread = threading.Thread(target=self._run_loop, name="raftctl-client", daemon=True)
         self._thread.start()
 
     def close(
         self,
-        last: Callable[[], Coroutine[Any, Any, None]] = _nothing,
-        then: Callable[[], None] = lambda: None,
+        cleanup: Callable[[], Coroutine[Any, Any, None]] = _noop,
+        after_cleanup: Callable[[], None] = lambda: None,
     ) -> None:
         """Refuse further coroutines, run `last` on the loop and `then` in this thread, and stop the loop. Idempotent.
 
         Does nothing in a fork of the process that created the loop.
         """
-        if not self._home.is_owner:
+        if not self._fork_guard.is_owner:
             return
-        with self._ending:
+        with self._close_lock:
             if self._closing:
                 return
             self._closing = True
         try:
-            self._result(asyncio.run_coroutine_threadsafe(last(), self.loop))
+            self._wait(asyncio.run_coroutine_threadsafe(cleanup(), self.loop))
         finally:
-            then()
+            after_cleanup()
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join()
 
-    def _serve(self) -> None:
+    def _run_loop(self) -> None:
         # The runner cancels the tasks that gRPC leaves on the loop after some calls.
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             runner.get_loop().run_forever()
@@ -60,18 +60,18 @@ class LoopThread:
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop, and wait for its result."""
         try:
-            self._home.check()
+            self._fork_guard.check()
         except errors.RaftdError:
             coroutine.close()
             raise
-        with self._ending:
+        with self._close_lock:
             if self._closing:
                 coroutine.close()
                 raise errors.ClientClosed("the client is closed")
             future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
-        return self._result(future)
+        return self._wait(future)
 
-    def _result(self, future: concurrent.futures.Future[T]) -> T:
+    def _wait(self, future: concurrent.futures.Future[T]) -> T:
         try:
             return future.result()
         except concurrent.futures.CancelledError:
@@ -86,7 +86,7 @@ class LoopThread:
         """Yield the items of an asynchronous generator, which runs on the loop."""
         step: asyncio.Task[Any] | None = None
 
-        async def following() -> tuple[T] | None:
+        async def next_item() -> tuple[T] | None:
             nonlocal step
             step = asyncio.current_task()
             async for item in items:
@@ -101,11 +101,11 @@ class LoopThread:
             await items.aclose()
 
         try:
-            while (found := self.run(following())) is not None:
-                yield found[0]
+            while (boxed := self.run(next_item())) is not None:
+                yield boxed[0]
         finally:
             # If the caller does not use all items, the garbage collector ends this iterator. It may do so on the thread
             # of the event loop, which cannot wait for itself. Then the loop closes `items` later.
-            if self._home.is_owner and threading.current_thread() is not self._thread:
+            if self._fork_guard.is_owner and threading.current_thread() is not self._thread:
                 with contextlib.suppress(errors.ClientClosed):  # the loop has stopped and closed `items`
                     self.run(close())

@@ -66,8 +66,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/chunks.py",
-                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
-                "len(members) == 1",
+                "len(futures) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(futures) == 1",
             ),
         ),
         checks=(TESTS,),
@@ -79,8 +79,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/chunks.py",
-                "len(members) == 1 or isinstance(error, errors.TaskCancelled)",
-                "len(members) == 1",
+                "len(futures) == 1 or isinstance(error, errors.TaskCancelled)",
+                "len(futures) == 1",
             ),
         ),
         checks=(TESTS,),
