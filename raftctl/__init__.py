@@ -1,7 +1,6 @@
-"""The command line and the Python SDK of the scheduler. Programs import all that they need from here.
+"""The scheduler's CLI and Python SDK. Import all public names from this package.
 
-The classes of the SDK are imported at their first use. The processes that run functions import this package too, and
-must not load gRPC.
+SDK classes are imported lazily, because task processes also import this package and must not load gRPC.
 """
 
 import importlib
@@ -28,7 +27,7 @@ __all__ = [
     "WrongIdentity", "__version__",
 ]  # fmt: skip
 
-# A name is looked for in this order. The modules that do not load gRPC come first.
+# The lookup order for public names. Modules that do not load gRPC come first.
 _MODULES = (
     "errors", "client.errors", "client.models", "client.nodes", "discovery.endpoints", "client.calls.futures",
     "client.calls.caller", "client.reads.cluster_view", "client.reads.history", "client.async_client",
@@ -67,7 +66,7 @@ if TYPE_CHECKING:
     from raftctl.discovery.endpoints import Endpoints
     from raftctl.errors import CliError, UsageError
 else:
-    # A type checker that sees this function accepts any name, also a misspelled one.
+    # Hidden from type checkers, which would otherwise accept misspelled names.
     def __getattr__(name: str) -> object:
         for module in _MODULES if name in __all__ else ():
             if name in (found := vars(importlib.import_module(f"raftctl.{module}"))):

@@ -1,4 +1,6 @@
-"""``import raftctl.joblib`` adds the backend ``raft`` to joblib, which runs its batches on a cluster.
+"""A joblib backend that runs batches on a cluster. Importing this module registers it as ``raft``.
+
+Example::
 
     import joblib
     import raftctl.joblib
@@ -6,8 +8,8 @@
     with joblib.parallel_config(backend="raft"):
         roots = joblib.Parallel()(joblib.delayed(math.sqrt)(n) for n in range(10))
 
-The arguments of `RaftExecutor` can be added: ``parallel_config(backend="raft", cluster="test", retries=2)``. The nodes
-need joblib too, because they unpickle its batches.
+`RaftExecutor` arguments are passed through: ``parallel_config(backend="raft", cluster="test", retries=2)``. joblib must
+also be installed on the nodes, which unpickle its batches.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any
 
-import raftctl  # not its classes: the processes that run batches import this module too, and do not need gRPC
+import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
 from raftctl.client import memmaps
 
 try:
@@ -36,14 +38,14 @@ _TARGET_OPTIONS = ("cluster", "address", "token")
 
 
 class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
-    """Runs batches of joblib on the cluster. Its arguments are those of `RaftExecutor`."""
+    """Runs joblib batches on the cluster. Takes the same arguments as `RaftExecutor`."""
 
     supports_retrieve_callback = True
     default_n_jobs = -1
     parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return how many batches run at a time: `n_jobs`; -1 means all slots of the cluster, -2 all but one."""
+        """Return the number of concurrent batches. An `n_jobs` of -1 means all cluster slots, and -2 all but one."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
@@ -54,16 +56,16 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         return max(1, slots + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **hints: Any) -> int:
-        """Prepare for a call of `Parallel`. Ignores the hints that are for pools of processes on one machine."""
+        """Set up for a `Parallel` call, ignoring hints that apply only to local process pools."""
         if parallel is not self.parallel:
-            # All `Parallel` objects under one `parallel_config` get the same backend, but each needs its own executor.
+            # `Parallel` objects under one `parallel_config` share a backend, but each needs its own executor.
             backend = copy.copy(self)
             backend.parallel = parallel
             raise FallbackToBackend(backend)
         count = self.effective_n_jobs(n_jobs)
         self._options: dict[str, Any] = {
             "max_workers": None if n_jobs == -1 else count,
-            # Like joblib's own backend, never import the main file because of `multiprocessing.set_start_method`.
+            # Like joblib's default backend, ignore `set_start_method` and never import the main module.
             "mp_context": get_context("fork"),
             **self.backend_kwargs,
             **{name: hints[name] for name in ("initializer", "initargs") if name in hints},
@@ -78,7 +80,7 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
     def submit(
         self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
-        """Run a batch and return its future. When the batch has ended, call `callback` with this future."""
+        """Schedule a batch and return its future, which is passed to `callback` on completion."""
         is_local = self._pool.submitter.runtime_env.is_local
         with memmaps.in_calls(is_local=is_local):
             future = self._executor.submit(memmaps.joblib_batch, func, is_local)
@@ -87,20 +89,20 @@ class RaftBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
         return future
 
     def retrieve_result_callback(self, future: concurrent.futures.Future[Any]) -> Any:
-        """Return the results of a batch, or raise its exception."""
+        """Return a batch's results, or raise its exception."""
         return future.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Cancel all batches, also running ones, after an exception, a timeout or Ctrl-C."""
+        """Cancel all batches, including running ones, after an exception, a timeout or Ctrl-C."""
         self._pool.interrupt(stop_running=True)
         if ensure_ready:
             self._start_executor()
 
     def terminate(self) -> None:
-        """Shut the executor down. joblib calls this at the end of each `Parallel` call.
+        """Shut down the executor. joblib calls this after each `Parallel` call.
 
-        All batches have ended then, so waiting for the threads of the executor is quick. In a function on the cluster,
-        a thread that still runs would prevent the next function from using the same process.
+        All batches have finished by then, so joining the executor's threads is fast. Inside a task, a leftover thread
+        would prevent the process from being reused.
         """
         self._executor.shutdown()
 

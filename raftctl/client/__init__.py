@@ -1,6 +1,6 @@
-"""The SDK: clients that find the leader, remember it, and repeat requests with the same request id.
+"""The Python SDK. Clients discover the leader and retry requests idempotently.
 
-Begin with `async_client`. `sync_client` derives the blocking client from it, and `executor` builds on that.
+Start with `connection`, then `async_client`. `sync_client` wraps it in blocking methods, and `executor` builds on that.
 
-This file imports nothing, because the processes that run functions import `pickling` and `parts` without gRPC.
+This module imports nothing, because task processes import `pickling` and `parts` and must not load gRPC.
 """

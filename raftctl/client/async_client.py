@@ -1,7 +1,7 @@
-"""`AsyncClient`: the methods of the SDK for tasks and jobs, as coroutines.
+"""The asyncio client, with the SDK's task and job methods.
 
-It inherits those for functions from `calls.caller`, and those for blobs and files from `blobs.store` and `blobs.files`.
-The methods for operators are in `administration`.
+Function calls are inherited from `calls.caller`, and blob and file transfers from `blobs.store` and `blobs.files`.
+Operator methods are in `administration`.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ T = TypeVar("T")
 UpdateRequest = TypeVar("UpdateRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 
 MAX_CONCURRENT_READS = 16
-PURGE_BATCH_SIZE = 2_000  # how many records one request deletes at most
+PURGE_BATCH_SIZE = 2_000  # the most records that one request deletes
 
 
-@validate_methods(exclude="submit")  # it is called most often, and has its own check
+@validate_methods(exclude="submit")  # the hot path, which validates its own arguments
 class AsyncClient(Caller, FileTransfers):
-    """A client of one cluster, for programs with an event loop.
+    """An asyncio client for one cluster. It has the same methods as `Client`.
+
+    Example::
 
         async with AsyncClient() as client:
             accepted = await client.submit(Submission("shell", ("echo", "hello")))
             output = await client.result(accepted.task_id)
-
-    It has the methods of `Client`, as coroutines and asynchronous generators.
     """
 
     @validate_call
@@ -72,7 +72,7 @@ class AsyncClient(Caller, FileTransfers):
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
-        """Create a client. It connects with the first request. The arguments are those of `Client`."""
+        """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
         self._connection = connection = Connection(endpoints, timeout_s, unreachable_timeout_s, max_in_flight)
         self._router, self._sender = connection.router, connection.sender
@@ -80,7 +80,7 @@ class AsyncClient(Caller, FileTransfers):
         FileTransfers.__init__(self, self._sender, connection.driver.on_contact, connection.keepalive)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
-        self.heading = endpoints.cluster or endpoints.name_in_file  # the same, but also from a join file
+        self.heading = endpoints.cluster or endpoints.name_in_file  # falls back to the name in the join file
         self.title = endpoints.title
         self.place = endpoints.place
         self._watcher = Watcher(self._router, self._sender.timeout_s, connection.driver.notifier)
@@ -92,7 +92,7 @@ class AsyncClient(Caller, FileTransfers):
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Unfinished futures fail with `ClientClosed`; only accepted tasks continue."""
+        """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue."""
         await self._connection.close()
 
     def _save_last(self) -> None:
@@ -101,17 +101,17 @@ class AsyncClient(Caller, FileTransfers):
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
     async def submit(self, submission: m.Submission, *extra_args: Never) -> m.Accepted:
-        """Submit one task, or one array of tasks; return its id or ids.
+        """Submit a task or job array and return the assigned ids.
 
-        Submissions that are made at the same time share one request and one log entry. Logs a warning if an array has
-        more tasks than the cluster keeps (`Accepted.note`).
+        Concurrent submissions are batched into one request and one log entry. Logs a warning (`Accepted.note`) if an
+        array exceeds the cluster's retention limit.
 
         Raises:
-            InvalidRequest, Rejected: the cluster refused it.
-            Unavailable: no answer came in time. The task may still be accepted: to submit it again safely, use the
-                same `request_id`.
+            InvalidRequest, Rejected: the cluster rejected the submission.
+            Unavailable: the request timed out, but may still be accepted. Resubmit with the same `request_id` to avoid
+                a duplicate.
         """
-        if extra_args:  # as in `RaftExecutor.submit`, where a function and its arguments follow
+        if extra_args:  # mistaken for `RaftExecutor.submit(fn, *args)`
             raise wire.submission_type_error(submission, *extra_args)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
@@ -123,7 +123,14 @@ class AsyncClient(Caller, FileTransfers):
     async def submit_many(
         self, submissions: Sequence[m.Submission], timeout_s: float | None = None
     ) -> list[m.Accepted | Exception]:
-        """Submit several tasks together. Return the ids of each task, or the error if the task was refused.
+        """Submit several tasks in one batch.
+
+        Args:
+            submissions: the tasks and job arrays.
+            timeout_s: seconds to retry. None uses the client's timeout.
+
+        Returns:
+            For each submission, its ids or the error that rejected it.
 
         Raises:
             Unavailable: see `submit`.
@@ -139,7 +146,7 @@ class AsyncClient(Caller, FileTransfers):
             if blobs:
                 await connection.blobs.store(blobs)
             outcomes = await connection.driver.submit(messages, timeout_s)
-            if blobs and errors.BlobNotFound in map(type, outcomes):  # the environment may be lost
+            if blobs and errors.BlobNotFound in map(type, outcomes):  # the environment blob may be lost
                 connection.blobs.invalidate(blobs)
                 await connection.blobs.store(blobs)
                 rejected = {
@@ -161,13 +168,13 @@ class AsyncClient(Caller, FileTransfers):
         for outcome in reversed(outcomes):
             if isinstance(outcome, m.Accepted):
                 connection.record_last(outcome)
-                if submissions[-1].complete_output:  # the caller is going to read the output
+                if submissions[-1].complete_output:  # the caller is about to read the output
                     self._router.connect_output()
                 break
         return outcomes
 
     async def submit_graph(self, graph: m.Graph, *, timeout_s: float | None = None) -> m.Accepted:
-        """Submit tasks that depend on each other as one job: all of them or none. Raises the errors of `submit`."""
+        """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
         if not graph.request_id:
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
@@ -177,9 +184,7 @@ class AsyncClient(Caller, FileTransfers):
         )
         for error in failures.values():
             raise error
-        self._connection.blobs.invalidate(
-            blobs
-        )  # they may be lost, and a graph is too large to send it twice
+        self._connection.blobs.invalidate(blobs)  # they may be lost, and a graph is too large to resend
         try:
             await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
@@ -199,20 +204,21 @@ class AsyncClient(Caller, FileTransfers):
     async def retry(
         self, ident: str, *, failed_only: bool = False, mem: str = "", request_id: str = ""
     ) -> m.Accepted:
-        """Run an ended task again, as a new task, or the tasks of an ended array, as a new job.
+        """Rerun a finished task as a new task, or a finished job array as a new job.
 
-        Tasks of the same owner that were cancelled because of the failure come back, too (`Accepted.revived`).
+        The owner's dependent tasks that were cancelled by the failure are requeued too (`Accepted.revived`).
 
         Args:
-            ident: a task (``t17``), a job (``j3``), or a name for the newest one. The tasks of the new job have the
-                same array indexes. A schedule gets a run now.
-            failed_only: of a job, run only the tasks that failed or were cancelled. The others need not have ended.
-            mem: another `Submission.mem` for the new tasks, but not for those that come back with them.
+            ident: a task (``t17``), a job (``j3``), or a name, which selects its newest submission. Array indexes are
+                preserved. For a schedule, this triggers a run immediately.
+            failed_only: rerun only a job's failed and cancelled tasks. Its other tasks may still be running.
+            mem: overrides `Submission.mem` for the new tasks, but not for requeued dependents.
+            request_id: the idempotency key. Generated by default.
 
         Raises:
-            TaskNotFound, JobNotFound: the task or job does not exist, or the cluster has deleted its record.
-            Rejected: it has not ended, a dependency of it has failed, or `failed_only` finds no failed task.
-            RaftdError: the errors of `submit`.
+            TaskNotFound, JobNotFound: the task or job does not exist or was evicted.
+            Rejected: it has not finished, a dependency failed, or `failed_only` matches no task.
+            RaftdError: see `submit`.
         """
         ident = await selectors.resolve_one(self, ident, own=True)
         item = pb.RetryItem(request_id=request_id or new_request_id(), failed_only=failed_only)
@@ -231,12 +237,12 @@ class AsyncClient(Caller, FileTransfers):
     async def purge(
         self, *ids: str, older_than_ms: int | None = None, states: Iterable[m.TaskState | str] = ()
     ) -> m.Purged:
-        """Delete the records of ended tasks and jobs.
+        """Delete the records of finished tasks and jobs. Return the number deleted and any rejections.
 
         Args:
-            ids: the tasks and jobs to delete. If there are no ids, `older_than_ms` selects the tasks.
-            older_than_ms: delete what ended more than this many milliseconds ago.
-            states: with `older_than_ms`, delete only tasks in these states.
+            *ids: the tasks and jobs to delete. Omit them to select by age.
+            older_than_ms: delete records that finished more than this many milliseconds ago.
+            states: restrict `older_than_ms` to tasks in these states.
         """
         task_ids = [ident for ident in ids if not is_job(ident)]
         parts = [
@@ -254,7 +260,7 @@ class AsyncClient(Caller, FileTransfers):
         )
 
     async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
-        """Repeat a request for some tasks, one job or an age until nothing of it is left."""
+        """Repeat a purge request until no matching records remain."""
         count, age_ms, started_s = 0, request.older_than_ms, time.monotonic()
         while True:
             response = await self._sender.call_once(
@@ -266,20 +272,20 @@ class AsyncClient(Caller, FileTransfers):
             count += purged.count
             if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
                 return m.Purged(count, purged.refused)
-            if not request.ids:  # leave out tasks that have ended meanwhile, or the loop might never end
+            if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
     async def cancel(self, *work: str | Future[Any]) -> list[m.Affected]:
-        """Cancel tasks, jobs and calls; return for each how many tasks were cancelled.
+        """Cancel tasks, jobs and calls. Return the number of cancelled tasks for each.
 
-        Pending tasks end at once. Running ones get SIGTERM, and SIGKILL if they do not end.
+        Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
 
         Args:
-            work: tasks (``t17``), jobs (``j3``), names, or futures that `call` returned.
+            *work: tasks (``t17``), jobs (``j3``), names, or futures from `call`.
 
         Raises:
-            UnknownName: you have nothing with such a name.
-            Rejected: a program keeps submitting work with such a name.
+            UnknownName: none of your submissions has that name.
+            Rejected: a program keeps submitting under that name.
         """
 
         async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
@@ -296,16 +302,16 @@ class AsyncClient(Caller, FileTransfers):
         return [reply for item in work for reply in unsent.get(id(item)) or next(replies)]
 
     async def set_priority(self, *ids: str, priority: int) -> list[m.Affected]:
-        """Change the priority of tasks and jobs that have not ended. Return for each how many tasks were changed.
+        """Change the priority of unfinished tasks and jobs. Return the number of affected tasks for each.
 
-        Running tasks continue. Their new priority counts if they return to the queue.
+        Running tasks are not preempted; the new priority applies if they are requeued.
 
         Args:
-            ids: tasks (``t17``), jobs (``j3``) and names.
-            priority: tasks with a higher priority start first.
+            *ids: tasks (``t17``), jobs (``j3``) and names.
+            priority: higher priorities start first.
 
         Raises:
-            InvalidRequest: the priority needs more than 32 bits.
+            InvalidRequest: the priority does not fit in 32 bits.
         """
         try:
             request = pb.SetPriorityRequest(priority=priority)
@@ -314,14 +320,14 @@ class AsyncClient(Caller, FileTransfers):
         return await self._update(lambda s: s.scheduler.SetPriority, request, ids)
 
     async def pause(self, *ids: str) -> list[m.Affected]:
-        """Pause tasks, jobs and schedules. Return for each how many of its tasks have not ended.
+        """Pause tasks, jobs and schedules. Return the number of unfinished tasks for each.
 
-        Within a moment, no further task starts. Running tasks go on. A schedule skips its times.
+        After a brief delay, no new tasks start. Running tasks continue, and schedules skip their runs.
         """
         return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=True), ids)
 
     async def resume(self, *ids: str) -> list[m.Affected]:
-        """End the pause of tasks, jobs and schedules. Return for each how many of its tasks have not ended."""
+        """Resume paused tasks, jobs and schedules. Return the number of unfinished tasks for each."""
         return await self._update(lambda s: s.scheduler.SetPaused, pb.SetPausedRequest(paused=False), ids)
 
     async def _update(
@@ -335,16 +341,16 @@ class AsyncClient(Caller, FileTransfers):
         return await selectors.apply_to(self, targets, send)
 
     async def signal(self, task_id: str, name: str) -> None:
-        """Send a signal to the program of a running `shell` task, and to the processes that it has started.
+        """Send a signal to a running `shell` task and its child processes.
 
         Args:
-            task_id: such as ``t17``.
+            task_id: a task id such as ``t17``.
             name: ``INT``, ``TERM``, ``HUP``, ``QUIT``, ``USR1`` or ``USR2``.
 
         Raises:
-            NotRunning: the task does not run at the moment.
-            InvalidRequest: the task is not a program, or the signal is unknown.
-            TaskNotFound: there is no such task.
+            NotRunning: the task is not running.
+            InvalidRequest: the task does not run a program, or the signal is unknown.
+            TaskNotFound: the task does not exist.
         """
         request = pb.SignalRequest(task_id=task_id, signal=name)
         await self._sender.call_once(
@@ -352,19 +358,19 @@ class AsyncClient(Caller, FileTransfers):
         )
 
     async def keep_alive(self, client: str) -> float:
-        """Tell the cluster that the program with this name (`Submission.client`) still runs.
+        """Send a keepalive for a `Submission.client` id, and return the seconds until the next one is due.
 
-        Call this again after the returned number of seconds. Otherwise the cluster cancels the program's tasks.
+        If the keepalives stop, the cluster cancels that client's tasks.
         """
         response = await self._sender.call(
             lambda s: s.scheduler.KeepAlive, pb.KeepAliveRequest(client=client)
         )
-        return response.timeout_ms / 4000  # four calls in each timeout, because some of them may get lost
+        return response.timeout_ms / 4000  # four per timeout, since some may be lost
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
     async def whoami(self) -> m.WhoAmI:
-        """Return the role of this client, and the owner of the tasks that it submits."""
+        """Return this client's role and the owner that its tasks are submitted under."""
         response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
         return m.WhoAmI(response.role, response.owner)
 
@@ -372,11 +378,11 @@ class AsyncClient(Caller, FileTransfers):
         """Return a task with its attempts.
 
         Args:
-            task_id: such as ``t17``.
-            stale: let any node answer, without asking the leader; the answer may be old.
+            task_id: a task id such as ``t17``.
+            stale: allow a stale read, which any node can serve without the leader.
 
         Raises:
-            TaskNotFound: there is no such task, or the cluster has forgotten it.
+            TaskNotFound: the task does not exist or was evicted.
         """
         return (await self._read_task(task_id, stale=stale))[0]
 
@@ -388,7 +394,7 @@ class AsyncClient(Caller, FileTransfers):
         ), response.read.applied_index
 
     async def _read_tasks(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
-        """Return the tasks with these ids, or all tasks of a job, and the log index up to which they are current."""
+        """Return a job's tasks or the given tasks, and the log index that all of them reflect."""
         if job_id:
             request = pb.ListRequest(job_id=job_id, as_submitted=True)
             pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.List, request)]
@@ -407,24 +413,24 @@ class AsyncClient(Caller, FileTransfers):
         """Return a job.
 
         Args:
-            job_id: such as ``j3``.
-            stale: as in `task`.
+            job_id: a job id such as ``j3``.
+            stale: see `task`.
 
         Raises:
-            JobNotFound: there is no such job, or the cluster has forgotten it.
+            JobNotFound: the job does not exist or was evicted.
         """
         return (await self._read_job(job_id, stale=stale))[0]
 
     async def reused_tasks(self, job_id: str, *, stale: bool = False) -> dict[str, int | None]:
-        """Return the earlier tasks that a job of ``--resume`` or of a retry reuses, with their indexes in it."""
+        """Map the earlier tasks that a resumed or retried job reuses to their array indexes in that job."""
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_reused=True)
         response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
         return {task.task_id: task.index if task.HasField("index") else None for task in response.reused}
 
     async def current_task_ids(self, job_id: str, *, stale: bool = False) -> tuple[str, ...]:
-        """Return the tasks of a job and those that it reuses, each replaced by its newest retry.
+        """Return a job's task ids in index order, including reused tasks and substituting the newest retries.
 
-        They are in the order of their indexes. A task whose record was deleted is included, but may be out of order.
+        Evicted tasks are included, but may be out of order.
         """
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
         response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
@@ -447,14 +453,14 @@ class AsyncClient(Caller, FileTransfers):
         newest_first: bool = False,
         stale: bool = False,
     ) -> AsyncGenerator[m.Job, None]:
-        """Yield jobs; more are fetched as you iterate.
+        """Yield jobs, fetching pages lazily.
 
         Args:
             unfinished: only jobs with pending or running tasks.
-            owner: only jobs of this owner.
-            limit: at most this many.
-            newest_first: the latest first; otherwise the oldest.
-            stale: as in `task`.
+            owner: only this owner's jobs.
+            limit: the maximum number of jobs.
+            newest_first: reverse the default oldest-first order.
+            stale: see `task`.
         """
         request = pb.ListJobsRequest(
             unfinished=unfinished, owner=owner, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
@@ -465,10 +471,10 @@ class AsyncClient(Caller, FileTransfers):
                     yield wire.decode_job(message, page.read)
 
     async def explain(self, task_id: str, *, stale: bool = False) -> m.Explanation:
-        """Return why a task has not started or where it runs: what it waits for, and which nodes could run it.
+        """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
 
         Raises:
-            TaskNotFound: there is no such task, or the cluster has forgotten it.
+            TaskNotFound: the task does not exist or was evicted.
         """
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
@@ -481,15 +487,16 @@ class AsyncClient(Caller, FileTransfers):
         kinds: Iterable[str] = (),
         time_limit_ms: int = 0,
     ) -> m.Demand:
-        """Return which tasks wait for a slot, and how many more workers with this many slots they would fill.
+        """Return the backlog and the number of additional workers that it would fill, for autoscaling.
 
         Args:
-            labels: those of such a worker, with ``mem`` and ``gpus`` if it has any.
-            kinds: the kinds of tasks that it offers; empty for all.
-            time_limit_ms: how long it runs; 0 for no limit.
+            slots: slots per worker.
+            labels: the workers' labels, including ``mem`` and ``gpus`` if applicable.
+            kinds: the task kinds that the workers allow. Empty means all.
+            time_limit_ms: a worker's lifetime in milliseconds, or 0 for no limit.
 
         Raises:
-            InvalidRequest: no node can have these slots or labels.
+            InvalidRequest: the slot count or labels are invalid.
         """
         request = pb.GetDemandRequest(slots=slots, labels=labels, kinds=kinds, time_limit_ms=time_limit_ms)
         return wire.DEMAND.from_message(await self._sender.call(lambda s: s.scheduler.GetDemand, request))
@@ -511,25 +518,25 @@ class AsyncClient(Caller, FileTransfers):
         stale: bool = False,
         source: FollowerReads | None = None,
     ) -> AsyncGenerator[m.Task, None]:
-        """Yield tasks; more are fetched as you iterate.
+        """Yield the tasks that match all filters, fetching pages lazily.
 
         Args:
-            states: only tasks in these states, such as ``"failed"`` or ``["pending", "running"]``.
-            job_id: only the tasks of this job and those that it reuses, each replaced by its newest retry.
-            name: only tasks with this name.
-            name_pattern: only tasks whose name matches this. ``*`` stands for any text, and ``?`` for one character.
-            search: only tasks whose title, values or reason contain this text, in any case. ``*`` stands for any text.
-            max_age_ms: only tasks that were submitted at most this many milliseconds ago.
-            owner: only tasks of this owner.
-            task_ids: only these tasks. Those that do not exist are left out.
-            without_runs: leave out the tasks that schedules have created.
-            limit: at most this many.
-            newest_first: the latest first; otherwise the oldest.
-            stale: as in `task`.
-            source: ask this follower (`from_follower`) and not the leader. The answer is stale.
+            states: task states, such as ``"failed"`` or ``["pending", "running"]``.
+            job_id: only this job's tasks, including reused tasks and substituting the newest retries.
+            name: an exact task name.
+            name_pattern: a name pattern with ``*`` and ``?`` wildcards.
+            search: case-insensitive text to find in the title, values or reason. ``*`` is a wildcard.
+            max_age_ms: the maximum time since submission, in milliseconds.
+            owner: only this owner's tasks.
+            task_ids: only these tasks. Unknown ids are ignored.
+            without_runs: exclude tasks created by schedules.
+            limit: the maximum number of tasks.
+            newest_first: reverse the default oldest-first order.
+            stale: see `task`.
+            source: read from this follower (see `from_follower`). Implies `stale`.
         """
         if task_ids is not None and not task_ids:
-            return  # in the request, no ids would mean all tasks
+            return  # an empty filter would match all tasks
         request = pb.ListRequest(
             without_runs=without_runs,
             task_ids=task_ids,
@@ -550,11 +557,11 @@ class AsyncClient(Caller, FileTransfers):
                     yield task
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
-        """Return the state of the cluster: nodes, running tasks, queue.
+        """Return the cluster status: nodes, running tasks and the queue.
 
         Args:
-            stale: as in `task`.
-            recent_count: the maximum number of ended tasks in the answer. It contains the latest ones.
+            stale: see `task`.
+            recent_count: the maximum number of recently finished tasks to include.
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
         return wire.decode_status(await self._sender.call(lambda s: s.scheduler.Status, request))
@@ -567,45 +574,42 @@ class AsyncClient(Caller, FileTransfers):
         stale: bool = False,
         leader_timeout_s: float = LEADER_TIMEOUT_S,
     ) -> ClusterView:
-        """Ask every node, and return the state of the cluster as far as nodes answer.
-
-        Works without a leader; the answer is then marked as stale.
+        """Query every node and combine the responses. Without a leader, the view is marked stale.
 
         Args:
-            timeout_s: how long the leader may take to answer, in seconds.
-            recent_count: the maximum number of ended tasks in the answer. It contains the latest ones.
-            stale: do not ask the leader.
-            leader_timeout_s: how long to wait for an election if there is no leader, in seconds.
+            timeout_s: seconds to wait for the leader's response.
+            recent_count: the maximum number of recently finished tasks to include.
+            stale: do not query the leader.
+            leader_timeout_s: seconds to wait for an election if there is no leader.
         """
         timeout_s = self._sender.resolve_timeout(timeout_s)
         return await view_cluster(
             self._router, timeout_s, recent_count, stale=stale, leader_timeout_s=leader_timeout_s
         )
 
-    # --- follow -------------------------------------------------------------------------------------------------------
+    # --- watch and wait -----------------------------------------------------------------------------------------------
 
     async def attempts(self, *, timeout_s: float | None = None) -> AttemptHistory:
-        """Return all attempts of all tasks that the cluster keeps, in a compact form. Works without a leader.
+        """Return a compact history of all retained attempts. Works without a leader.
 
-        A follower sends them, so that the leader has no work. The latest changes may be missing: ``watch`` continues
-        the list from its ``next_index`` on.
+        It is read from a follower to offload the leader, so it may lag. To catch up, `watch` from its ``next_index``.
         """
         return await read_history(self._router, self._sender.resolve_timeout(timeout_s))
 
     def from_follower(self) -> FollowerReads:
-        """Return an object that reads the state and the changes from a follower, so that the leader has no work."""
+        """Return a reader that fetches state and changes from a follower, to offload the leader."""
         return FollowerReads(self._router)
 
     def watch(
         self, *, from_index: int = 0, to_index: int = 0, job_id: str = "", task_id: str = ""
     ) -> AsyncGenerator[m.WatchBatch, None]:
-        """Yield every change, in log order. If the node that sends the changes is lost, continue with another node.
+        """Yield batches of changes in log order, failing over to another node if necessary.
 
         Args:
-            from_index: the log index to start at; 0 starts with the next change.
-            to_index: end after the changes of this log entry; 0 never ends.
-            job_id: only changes of this job's tasks.
-            task_id: only changes of this task.
+            from_index: the first log index. 0 starts at the next change.
+            to_index: the last log index, inclusive. 0 watches forever.
+            job_id: only changes to this job's tasks.
+            task_id: only changes to this task.
         """
         return self._watcher.watch(from_index, WatchFilter(job_id, [task_id] if task_id else (), to_index))
 
@@ -618,22 +622,23 @@ class AsyncClient(Caller, FileTransfers):
         on_ended: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> list[m.Task]:
-        """Wait until all tasks have ended; return them in the order of `task_ids`.
-
-        With `job_id`, the result lacks those tasks of a cancelled job that had no record yet (`Job`).
+        """Wait for tasks to finish.
 
         Args:
-            task_ids: one or more tasks, jobs and names. A name means your newest submission with it, and all others
-                that have not ended. Older ones that are being cancelled are not in the result.
-            job_id: a job that has all of them in `Job.task_ids`. The cluster then sends fewer messages.
-            timeout_s: how long to wait, in seconds; None waits forever.
-            on_ended: called with each task when it ends; for a job in `task_ids`, when the job has ended.
-            on_interruption: called with the reason when the connection to the cluster is lost. The client connects
-                again, and the wait continues.
+            task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name, plus any
+                unfinished ones. Older ones that are being cancelled are omitted from the result.
+            job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
+            timeout_s: seconds to wait. None waits forever.
+            on_ended: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
+            on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
+
+        Returns:
+            The tasks, in the order of `task_ids`. With `job_id`, tasks that were cancelled before their record was
+                created (see `Job`) are omitted.
 
         Raises:
-            WaitTimedOut: not all have ended in time; they continue.
-            TaskNotFound, JobNotFound, UnknownName: one of them does not exist.
+            WaitTimedOut: the timeout expired. The tasks continue.
+            TaskNotFound, JobNotFound, UnknownName: a task, job or name does not exist.
         """
         targets = [task_ids] if isinstance(task_ids, str) else list(task_ids)
 
@@ -672,14 +677,14 @@ class AsyncClient(Caller, FileTransfers):
         )
 
     async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
-        """Wait for a job, and return its tasks in the order of their indexes."""
-        while True:  # a retry can begin between the requests
+        """Wait for a job and return its tasks in index order."""
+        while True:  # a retry may start between these reads
             job = await self.wait_job(job_id)
             ids = await self.current_task_ids(job_id)
             tasks_by_id = {task.task_id: task async for task in self.tasks(job_id=job_id)}
             if tasks_by_id.keys() <= set(ids) and all(task.state.terminal for task in tasks_by_id.values()):
                 break
-        if len(tasks_by_id) < job.total:  # a shorter list could look like a success
+        if len(tasks_by_id) < job.total:  # a partial list could be mistaken for success
             message = (
                 f"{job_id} has ended, but the cluster keeps only {len(tasks_by_id)} of its {job.total} tasks"
             )
@@ -691,14 +696,14 @@ class AsyncClient(Caller, FileTransfers):
         return [tasks_by_id[task_id] for task_id in ids]
 
     async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
-        """Wait until all tasks of a job have ended, with retries and reused tasks; return the job.
+        """Wait for all of a job's tasks to finish, including retries and reused tasks, and return the job.
 
         Args:
-            job_id: such as ``j3``.
-            timeout_s: how long to wait, in seconds; None waits forever.
+            job_id: a job id such as ``j3``.
+            timeout_s: seconds to wait. None waits forever.
 
         Raises:
-            WaitTimedOut: not all have ended in time; they continue.
+            WaitTimedOut: the timeout expired. The job continues.
             JobNotFound: the job does not exist.
         """
         job_id = wire.canonical_id(job_id, "j")
@@ -711,18 +716,18 @@ class AsyncClient(Caller, FileTransfers):
             ) from None
 
     async def result(self, task: m.Task | str, *, timeout_s: float | None = None) -> bytes:
-        """Wait until a task has ended, and return the bytes of its result.
+        """Wait for a task to finish and return its result as bytes.
 
         Args:
-            task: the task, its id, or a name for the newest one.
-            timeout_s: how long to wait, in seconds; None waits forever.
+            task: a task, a task id, or a name, which selects its newest submission.
+            timeout_s: seconds to wait. None waits forever.
 
         Raises:
-            Refused: the task belongs to another owner, and this client may use only its own.
-            TaskFailed: the task failed or was cancelled; the message says why.
-            WaitTimedOut: the task has not ended in time; it continues.
-            BlobNotFound, BlobDamaged: the result was stored as a blob, and no node has it any more.
-            NotInBackup: the cluster was made from a backup without this result.
+            Refused: this client may not access another owner's task.
+            TaskFailed: the task failed or was cancelled. The message gives the reason.
+            WaitTimedOut: the timeout expired. The task continues.
+            BlobNotFound, BlobDamaged: the result blob has no intact replica.
+            NotInBackup: the cluster was restored from a backup without this result.
         """
         if isinstance(task, str) and is_job(task := await selectors.resolve_one(self, task, runs=True)):
             raise errors.InvalidRequest(
@@ -755,44 +760,41 @@ class AsyncClient(Caller, FileTransfers):
         consume: bool = False,
         on_interruption: Callable[[str], None] | None = None,
     ) -> AsyncGenerator[m.LogChunk, None]:
-        """Yield what a task wrote to stdout and stderr.
+        """Yield chunks of a task's stdout and stderr.
 
         Args:
-            task_id: such as ``t17``.
-            attempt: the number of the attempt; 0 means the last one.
-            follow: continue until the attempt ends.
-            consume: read the complete output of a task that was submitted with `complete_output`. Only one program may
-                do this. Its node deletes what this program has read. So ask for the next chunk only when you have dealt
-                with the last one.
-            on_interruption: called with the reason before each further try, if several tries to read have failed.
-                It can raise an exception to give up.
+            task_id: a task id such as ``t17``.
+            attempt: the attempt number, or 0 for the latest.
+            follow: keep streaming until the attempt finishes.
+            consume: read the full output of a task submitted with `complete_output`. There can be only one consumer.
+                The node deletes consumed output, so process each chunk before requesting the next.
+            on_interruption: after repeated failures, called with the reason before each retry. Raise from it to abort.
         """
         request = pb.LogsRequest(task_id=task_id, attempt=attempt, follow=follow, consume=consume)
         return read_output(self._router, request, on_interruption)
 
     async def release_output(self, task_id: str, attempt: int) -> None:
-        """Tell the node of an attempt that this client reads no more of its output.
+        """Notify an attempt's node that this client has stopped consuming its output.
 
-        Call this if you stop reading ``logs(consume=True)`` early. Otherwise, a task with much output can pause for up
-        to 10 minutes.
+        Call this if you abandon ``logs(consume=True)``, or backpressure can stall the task for up to 10 minutes.
 
         Args:
-            task_id: such as ``t17``.
-            attempt: the number of the attempt, from 1 on.
+            task_id: a task id such as ``t17``.
+            attempt: the attempt number, starting at 1.
         """
         request = pb.ConfirmOutputRequest(task_id=task_id, attempt=attempt, release=True)
         await self._sender.call(lambda s: s.scheduler.ConfirmOutput, request)
 
-    # --- calls of functions -------------------------------------------------------------------------------------------
+    # --- function calls -----------------------------------------------------------------------------------------------
 
     async def futures(self, name: str) -> list[Future[Any]]:
-        """Return the futures of your newest `map` with this name, in order. Any program may have started it.
+        """Reattach to your newest `map` with this name, from any process, and return its futures in order.
 
-        If a call was retried, its newest retry counts. If its record was deleted, its future raises `TaskNotFound`.
-        With ``chunksize``, each future has the list of the results of one chunk.
+        A retried call resolves to its newest retry, and an evicted call's future raises `TaskNotFound`. If the map used
+        ``chunksize``, each future holds one chunk's list of results.
 
         Raises:
-            JobNotFound: you have no such map, or the cluster has forgotten it.
+            JobNotFound: you have no such map, or it was evicted.
         """
         return await self._maps.find(name, (await self.whoami()).owner)
 
@@ -803,15 +805,15 @@ class AsyncClient(Caller, FileTransfers):
         return_exceptions: bool = False,
         timeout_s: float | None = None,
     ) -> list[Any]:
-        """Wait for calls; return their results in the order of `futures`.
+        """Wait for calls and return their results in the order of `futures`.
 
         Args:
-            futures: what `call` or `map` returned.
-            return_exceptions: return exceptions in the place of results. Otherwise, raise the first exception at once.
-            timeout_s: how long to wait, in seconds; None waits forever.
+            futures: futures from `call` or `map`.
+            return_exceptions: return exceptions as results, instead of raising the first one immediately.
+            timeout_s: seconds to wait. None waits forever.
 
         Raises:
-            WaitTimedOut: not all have ended in time; they continue.
+            WaitTimedOut: the timeout expired. The calls continue.
         """
         done = await wait_all(list(futures), return_exceptions=return_exceptions, timeout_s=timeout_s)
         return collect_results(done, return_exceptions=return_exceptions)
@@ -819,9 +821,9 @@ class AsyncClient(Caller, FileTransfers):
     def as_completed(
         self, futures: Iterable[Future[T]], *, timeout_s: float | None = None
     ) -> AsyncGenerator[Future[T], None]:
-        """Yield each future when its call has ended.
+        """Yield futures as they complete.
 
         Raises:
-            WaitTimedOut: not all have ended within `timeout_s` seconds; they continue.
+            WaitTimedOut: `timeout_s` seconds have passed. The calls continue.
         """
         return iter_completed(futures, timeout_s)

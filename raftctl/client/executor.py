@@ -1,4 +1,4 @@
-"""`RaftExecutor`: a ``concurrent.futures.Executor`` that runs calls on the slots of a cluster."""
+"""A ``concurrent.futures.Executor`` that runs calls on a cluster."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ else:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
-KEEPALIVE_RETRY_S = 1.0  # how long to wait if the cluster could not be told that this process still runs
-INTERRUPT_TIMEOUT_S = 0.8  # how long to wait after Ctrl-C until the cluster has cancelled the calls
+KEEPALIVE_RETRY_S = 1.0
+INTERRUPT_TIMEOUT_S = 0.8  # how long Ctrl-C waits for the cluster to confirm cancellations
 
 
 class ExecutorOptions(TypedDict, total=False):
-    """The options of `RaftExecutor`, for type checkers. All but the first two are fields of `Submission`."""
+    """Keyword options of `RaftExecutor`, for type checkers. All but the first two are `Submission` fields."""
 
     project: str | os.PathLike[str] | None
     send_modules: bool
@@ -83,21 +83,22 @@ class ExecutorOptions(TypedDict, total=False):
 
 
 class RaftExecutor(concurrent.futures.Executor):
-    """Runs calls on a cluster, on nodes that allow tasks of the kind ``python``.
+    """Runs function calls on the cluster nodes that allow ``python`` tasks.
+
+    Example::
 
         with RaftExecutor() as executor:
             powers = list(executor.map(pow, [2, 3, 4], [5, 4, 3]))
 
-    ``RaftExecutor(cluster="test", retries=2)`` chooses a cluster, and options for all calls.
+    ``RaftExecutor(cluster="test", retries=2)`` selects a cluster and sets options for all calls.
 
-    It can replace ``ProcessPoolExecutor``, and works in the same way: functions, arguments and results are pickled, an
-    exception has its remote traceback as its cause, a call that has started cannot be cancelled, and the interpreter
-    waits for all calls before it exits. In addition, lambdas work, and if a node is lost, its calls run again on
-    another one. The executor breaks only if no node answers for `unreachable_timeout_s` seconds, or if its
-    initializer fails.
+    This is a drop-in replacement for ``ProcessPoolExecutor``: functions, arguments and results are pickled, exceptions
+    carry the remote traceback as their cause, running calls cannot be cancelled, and the interpreter waits for all
+    calls at exit. In addition, lambdas work, and calls on a lost node are rerun elsewhere. The executor breaks only if
+    the cluster is unreachable for `unreachable_timeout_s` seconds or the initializer fails.
 
-    Ctrl-C cancels the calls that have not started, and does not wait for those that run: a warning says which command
-    cancels them. If the process is killed, its calls continue, unless `cancel_on_disconnect` is set.
+    Ctrl-C cancels pending calls. It does not wait for running calls, but logs the command that cancels them. If the
+    process is killed, its calls continue unless `cancel_on_disconnect` is set.
     """
 
     @validate_call
@@ -116,28 +117,29 @@ class RaftExecutor(concurrent.futures.Executor):
         cancel_on_disconnect: bool = False,
         **options: Unpack[ExecutorOptions],
     ) -> None:
-        """Create an executor. It connects with the first call.
+        """Create an executor. It connects on the first call.
 
         Args:
-            max_workers: how many calls may run at a time. By default, all slots of the cluster can be used.
-            mp_context: with the context "spawn" or "forkserver" of ``multiprocessing``, each interpreter imports the
-                main file, and finds functions and classes there by name.
-            initializer: a function that each interpreter calls before its first call. If it fails, the executor is
-                broken.
-            initargs: its arguments.
-            cluster, address, token: choose the cluster, as for `Client`.
-            max_tasks_per_child: is not supported.
-            unreachable_timeout_s: if no node answers for this many seconds, the executor is broken.
-            cancel_on_disconnect: cancel all calls, also running ones, after Ctrl-C or if this process dies. The cluster
-                notices the death after a minute (the setting ``client_timeout_ms``).
-            options: fields of the `Submission` of each call, such as ``priority`` and ``retries``. A further option is
-                ``project``: the directory of a Python project. All calls run in copies of it, with its packages; see
-                `Client.upload_project`.
+            max_workers: the maximum number of concurrent calls. By default, all cluster slots can be used.
+            mp_context: a ``multiprocessing`` context. With "spawn" or "forkserver", each interpreter imports the main
+                module and looks up its functions and classes by name.
+            initializer: called in each interpreter before its first call. A failure breaks the executor.
+            initargs: the initializer's arguments.
+            cluster: see `Client`.
+            address: see `Client`.
+            token: see `Client`.
+            max_tasks_per_child: not supported.
+            unreachable_timeout_s: seconds without a response from any node after which the executor breaks.
+            cancel_on_disconnect: cancel all calls, including running ones, on Ctrl-C or if this process dies. The
+                cluster detects a dead client after ``client_timeout_ms``, one minute by default.
+            **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
+                ``project`` names a Python project directory: calls run in a copy of it, with its dependencies (see
+                `Client.upload_project`).
 
         Raises:
             ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
-            TypeError: a submission has no such field, or `initializer` cannot be called.
-            CliError: there is no such cluster.
+            TypeError: an option is unknown, or `initializer` is not callable.
+            CliError: the cluster does not exist.
         """
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
@@ -154,12 +156,12 @@ class RaftExecutor(concurrent.futures.Executor):
             call_options["client"] = os.urandom(8).hex()
         self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, unreachable_timeout_s, call_options)
         self._workers = max_workers
-        # When the executor is garbage collected, close its client as soon as the running calls have ended.
+        # If the executor is garbage collected, close its client once the outstanding calls finish.
         weakref.finalize(self, self._pool.shut_down).atexit = False
 
     @property
     def _max_workers(self) -> int:
-        """How many calls can run at a time. Dask and others read this attribute of the standard library's executors."""
+        """The concurrency limit. Dask and others read this attribute from the standard library's executors."""
         return self._workers or self._pool.slot_count() or os.cpu_count() or 1
 
     @_max_workers.setter
@@ -170,12 +172,12 @@ class RaftExecutor(concurrent.futures.Executor):
         return f"<{type(self).__name__} {self._pool}>"
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
+        """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
 
         Raises:
-            ClusterLost: the executor is broken; also a ``concurrent.futures.BrokenExecutor``.
-            BrokenProcessPool: the initializer or the import of the main file has failed.
-            RaftdError: this process is a fork of the one that created the executor.
+            ClusterLost: the executor is broken. This is a ``concurrent.futures.BrokenExecutor``.
+            BrokenProcessPool: the initializer or the main module's import failed.
+            RaftdError: the executor was inherited through a fork.
             RuntimeError: the executor was shut down, or the interpreter is exiting.
         """
         return self._pool.submit(fn, args, kwargs)
@@ -189,23 +191,22 @@ class RaftExecutor(concurrent.futures.Executor):
         progress: bool = False,
         **kwargs: Any,
     ) -> Iterator[T]:
-        """Yield ``fn(*arguments)`` for each tuple of ``zip(*iterables)``, in that order.
+        """Yield ``fn(*args)`` for each tuple in ``zip(*iterables)``, in order.
 
-        All calls get the environment and the directory that this program has now. With the option ``name``, they are
-        one job, as in `Client.map`. If the iteration ends early, this job is cancelled, also its running calls.
+        The environment and working directory are captured once for all calls. With the ``name`` option, the calls form
+        one job, as in `Client.map`; abandoning the iterator then cancels the job, including its running calls.
 
         Args:
-            fn: the function.
-            iterables: its arguments.
-            timeout: all results must be there this many seconds after the call of `map`; None means no limit.
-            chunksize: run this many calls as one call, which fails as a whole. By default, calls of less than 20 ms
-                share tasks, unless an option such as ``retries`` is meant for each call.
-            progress: while you iterate, show a line with the number of calls that have ended, if stdout is a terminal
-                or a notebook.
-            further: options that later versions of Python add to ``Executor.map``.
+            fn: the function to call.
+            *iterables: one iterable per positional argument.
+            timeout: seconds to wait for all results, measured from the call to `map`. None waits forever.
+            chunksize: group this many calls into one, which fails as a whole. By default, calls shorter than 20 ms are
+                chunked automatically, unless a per-call option such as ``retries`` is set.
+            progress: show a progress bar during iteration, in a terminal or notebook.
+            **kwargs: options that newer Python versions add to ``Executor.map``.
 
         Raises:
-            TimeoutError: a result was not there in time; raised while you iterate.
+            TimeoutError: the timeout expired. Raised during iteration.
             ValueError: `chunksize` is not positive.
         """
         if chunksize is not None and chunksize < 1:
@@ -227,7 +228,7 @@ class RaftExecutor(concurrent.futures.Executor):
         progress: bool,
         auto_chunk: bool,
     ) -> Generator[T]:
-        # A subclass with its own `submit` must see each call, as in other executors.
+        # As in other executors, a subclass that overrides `submit` must see every call.
         has_default_submit = type(self).submit is RaftExecutor.submit
         if has_default_submit and self._pool.is_named and all(value is None for value in kwargs.values()):
             deadline_s = None if timeout is None else time.monotonic() + timeout
@@ -248,12 +249,12 @@ class RaftExecutor(concurrent.futures.Executor):
         return iter_with_progress(results, CallProgress(adapter.take_futures())) if progress else results
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls.
+        """Stop accepting calls.
 
         Args:
-            wait: return when all calls have ended. Otherwise they continue, and the interpreter waits for them at
-                exit. With an initializer or "spawn", also wait until the executor's processes have exited.
-            cancel_futures: cancel calls that have not started, and all calls of named maps.
+            wait: block until all calls finish and, with an initializer or "spawn", until the executor's processes exit.
+                Otherwise the calls continue, and the interpreter waits for them at exit.
+            cancel_futures: cancel calls that have not started, and all calls in named maps.
         """
         self._pool.shut_down(cancel_futures=cancel_futures)
         if wait:
@@ -273,7 +274,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
 
 class _MapAdapter(concurrent.futures.Executor):
-    """Submits the calls of one ``Executor.map``, in chunks if possible. Can record the futures, which ``map`` hides."""
+    """Intercepts the submissions of one ``Executor.map`` to chunk them, and optionally to record their futures."""
 
     def __init__(
         self, executor: RaftExecutor, pool: _Pool, chunker: ChunkDriver | None, is_recording: bool
@@ -297,14 +298,14 @@ class _MapAdapter(concurrent.futures.Executor):
         return future
 
     def take_futures(self) -> list[Any]:
-        """Return the recorded futures, and forget them, so that the memory of their results can be freed."""
+        """Return and release the recorded futures, so that their results can be freed."""
         futures, self._futures = self._futures or [], None
         return futures
 
     def retain_during(self, results: Iterator[T]) -> Generator[T]:
-        """Yield the results of ``map``, and keep this object until then.
+        """Yield `results`, keeping this adapter alive until they are exhausted.
 
-        With ``buffersize``, ``map`` submits calls while the caller iterates. It stops when its executor is deleted.
+        With ``buffersize``, ``map`` submits lazily and stops once its executor is garbage collected.
         """
         yield from results
 
@@ -312,7 +313,7 @@ class _MapAdapter(concurrent.futures.Executor):
 def _iter_results(
     job: NamedMap, reversed_futures: list[Future[Any]], deadline_s: float | None
 ) -> Generator[Any]:
-    """Yield the results of a named map. Like ``Executor.map``, cancel the rest if the iteration ends early."""
+    """Yield a named map's results. Like ``Executor.map``, cancel the rest if iteration stops early."""
     try:
         while reversed_futures:
             yield reversed_futures.pop().result(None if deadline_s is None else deadline_s - time.monotonic())
@@ -321,16 +322,13 @@ def _iter_results(
 
 
 def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
-    with contextlib.closing(chunks):  # this cancels the chunks whose results will not be read
+    with contextlib.closing(chunks):  # cancels the unread chunks
         for chunk in chunks:
             yield from chunk
 
 
 class _Pool:
-    """The state of an executor.
-
-    It does not refer to the executor, so that the executor can be garbage collected while calls are running.
-    """
+    """An executor's state, kept separate so that the executor can be garbage collected while calls run."""
 
     def __init__(
         self, endpoints: Endpoints, max_in_flight: int, unreachable_timeout_s: float, options: dict[str, Any]
@@ -380,34 +378,34 @@ class _Pool:
         return self.submitter.send(call)
 
     def slot_count(self) -> int:
-        """Return how many slots the nodes have that are up; 0 after `shut_down`."""
+        """Return the total slots on healthy nodes, or 0 after `shut_down`."""
         nodes = () if self._is_shut_down else self._client.status().nodes
         return sum(node.slots for node in nodes if node.health == "up")
 
     def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
-        """Submit a named map, and return its futures. Raises like `RaftExecutor.submit`, or the cluster's refusal."""
+        """Submit a named map and return its futures. Raises like `RaftExecutor.submit`, or if the job is rejected."""
         self._connection.fork_guard.check()
         try:
             with self._condition:
                 futures = [self.track(future) for future in job.futures]
                 self._jobs.add(job)
-        except BaseException:  # also Ctrl-C: `wait` must not wait for calls that are never sent
+        except BaseException:  # including Ctrl-C: `wait` would hang on calls that are never sent
             job.cancel()
             raise
         job.submit(timeout_s)
         return futures
 
     def create_chunker(self, fn: Callable[..., Any]) -> ChunkDriver | None:
-        """Return what sends the calls of a ``map`` in chunks; None if they must be ordinary calls."""
+        """Return a chunk driver for one ``map``, or None if its calls cannot be chunked."""
         if not self.submitter.allows_chunking:
             return None
         function = self.submitter.prepare(fn, (), {})
-        if function.future.done():  # it cannot be pickled, which each call reports
+        if function.future.done():  # pickling failed; let each call report the error
             return None
         return ChunkDriver(self._connection.driver, function, self._max_in_flight)
 
     def track(self, future: Future[T]) -> Future[T]:
-        """Count a new call until it has ended, and return its future. Raises like `RaftExecutor.submit`."""
+        """Track a future until it is done, and return it. Raises like `RaftExecutor.submit`."""
         self._connection.fork_guard.check()
         with self._condition:
             if self._error is not None:
@@ -427,7 +425,6 @@ class _Pool:
         return future
 
     def _send_keepalives(self) -> None:
-        """Tell the cluster regularly that this process runs."""
         delay_s = 0.0
         while not self._stop_keepalive.wait(delay_s):
             try:
@@ -438,9 +435,9 @@ class _Pool:
                 delay_s = KEEPALIVE_RETRY_S
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls. Close the client when the last call has ended."""
+        """Stop accepting calls, and close the client after the last one finishes."""
         if not self._connection.fork_guard.is_owner:
-            return  # this process is a fork, and the calls belong to the parent process
+            return  # after a fork, the calls belong to the parent
         with self._condition:
             self._is_shut_down = True
             to_cancel: list[NamedMap | Future[Any]] = [*self._jobs, *self._pending] if cancel_futures else []
@@ -449,10 +446,7 @@ class _Pool:
         self._close_if_done()
 
     def wait(self) -> None:
-        """Wait until all calls have ended. After `shut_down`, also wait until the client is closed.
-
-        After `interrupt`, return at once.
-        """
+        """Wait for all calls and, after `shut_down`, for the client to close. Does nothing after `interrupt`."""
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         with self._condition:
@@ -464,15 +458,15 @@ class _Pool:
             self._connection.driver.join(None)  # callbacks may still be saving results
 
     def interrupt(self, *, stop_running: bool = False) -> None:
-        """After Ctrl-C: cancel the calls that have not started, and stop those that run or say how to do it."""
+        """Handle Ctrl-C: cancel pending calls, and either cancel running calls or log how to."""
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
-        # Set this before anything else: if Ctrl-C is pressed again now, `wait` must return at once.
+        # Set this first, so that `wait` returns immediately after a second Ctrl-C.
         self._interrupted = True
         self.shut_down(cancel_futures=True)
         with self._condition:
             running = [future.task_id for future in self._pending if future.task_id and not future.done()]
-        tasks = list(dict.fromkeys(running))  # the calls of a chunk have the same task
+        tasks = list(dict.fromkeys(running))  # calls in a chunk share a task
         stop_running = stop_running or bool(self._client_id)
         if running and not stop_running:
             log.warning(
@@ -509,7 +503,7 @@ class _Pool:
                 self._close()
 
     def _end_interpreters(self) -> None:
-        """End the processes that only this executor uses, so that their files are complete."""
+        """Stop this executor's dedicated interpreters, so that they flush their files."""
         if self._setup and self._was_used and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
                 self._connection.thread.run(end_interpreters(self._connection.sender, self._setup.program))
@@ -521,16 +515,15 @@ class _Pool:
                 )
 
     def _close(self, cancel_ids: Sequence[str] = ()) -> threading.Thread:
-        """Close the client on a new thread, because the current one may belong to the client or run a finalizer.
+        """Cancel the given tasks and close the client.
 
-        Args:
-            unwanted: ids of running tasks to cancel first.
+        This needs a new thread, because the current one may belong to the client or be running a finalizer.
         """
 
         def close() -> None:
             self._stop_keepalive.set()
             if cancel_ids:
-                # If this fails, the cluster cancels the tasks when it has not heard from the client for a while.
+                # If this fails, the cluster cancels the tasks when the client's keepalive expires.
                 with contextlib.suppress(RaftdError):
                     self._client.cancel(*cancel_ids)
             self._end_interpreters()
@@ -548,13 +541,13 @@ _exiting = threading.Event()
 
 
 def wait_at_exit() -> None:
-    """Wait for all calls when the interpreter exits, as the standard library's executors do. Idempotent.
+    """Wait for all calls at interpreter exit, like the standard library's executors. Idempotent.
 
-    If the program ends because of Ctrl-C, or Ctrl-C is pressed while this waits, return without waiting.
+    Ctrl-C skips the wait, whether it caused the exit or arrives during it.
     """
     _exiting.set()
-    # Python sets `last_type` to the exception that ended the program. An interactive interpreter sets `last_type` for
-    # every exception, but continues. Only an interactive interpreter has `ps1`.
+    # `sys.last_type` is the exception that terminated the program, except in an interactive session (which has
+    # `sys.ps1`), where every uncaught exception sets it.
     interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt and not hasattr(sys, "ps1")
     for pool in list(_pools):
         try:
@@ -568,17 +561,17 @@ def wait_at_exit() -> None:
 
 
 try:
-    # As in a process pool, wait before all exit handlers: they may read results, or delete what the calls need.
+    # Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
     threading._register_atexit(wait_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001  # no public equivalent
-except RuntimeError:  # the main thread has ended already
+except RuntimeError:  # the main thread has already exited
     atexit.register(wait_at_exit)
 
 
 def _imports_main(context: BaseContext | None) -> bool:
-    """Return whether the processes of a pool would import the main file, because the program has asked for that."""
+    """Return whether the program explicitly chose a start method that imports the main module."""
     if context is not None:
         return context.get_start_method() != "fork"
-    # The program may have called `set_start_method`. The first method is the default of this platform.
+    # The program may have called `set_start_method`. The first method listed is the platform default.
     module = sys.modules.get("multiprocessing")
     method = module.get_start_method(allow_none=True) if module else None
     return module is not None and method not in (None, "fork", module.get_all_start_methods()[0])

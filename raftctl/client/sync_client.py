@@ -1,6 +1,6 @@
-"""`Client`: the same methods as `AsyncClient`, for programs without an event loop.
+"""The blocking client.
 
-Each method runs the method of an `AsyncClient` in a `LoopThread`, and has its arguments, types and docstring.
+Each method runs its `AsyncClient` counterpart on a `LoopThread`, and inherits its signature and docstring.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class _SyncWrapper(Generic[A_co]):
-    """An object whose methods wait for those of an asynchronous object."""
+    """Base class for blocking wrappers around an asynchronous object."""
 
     _async: A_co
     _thread: LoopThread
@@ -40,7 +40,7 @@ class _SyncWrapper(Generic[A_co]):
 def _blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_SyncWrapper[A], P], T]:
-    """Return a method that waits for the result of the coroutine `method`."""
+    """Wrap a coroutine method in a blocking method."""
 
     @functools.wraps(method)
     def wait(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -52,13 +52,13 @@ def _blocking(
 def _blocking_iter(
     method: Callable[Concatenate[A, P], AsyncGenerator[T, None]],
 ) -> Callable[Concatenate[_SyncWrapper[A], P], Iterator[T]]:
-    """Return a method that iterates over the asynchronous generator `method`."""
+    """Wrap an async generator method in one that returns a blocking iterator."""
 
     @functools.wraps(method)
     def iterate(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return self._thread.iterate(method(self._async, *args, **kwargs))
 
-    # Without this, `help` would say that the method returns an asynchronous generator.
+    # Correct the return type that `help` shows.
     signature = inspect.signature(method)
     return_type = re.sub(r"AsyncGenerator\[(.*), None\]", r"Iterator[\1]", signature.return_annotation)
     vars(iterate)["__signature__"] = signature.replace(return_annotation=return_type)
@@ -66,10 +66,10 @@ def _blocking_iter(
 
 
 class BlockingAdministration(_SyncWrapper[Administration]):
-    """The methods for operators. A `Client` has them as ``client.admin``.
+    """Cluster administration, available as ``client.admin``.
 
-    In all methods, `timeout_s` is how long to try, in seconds; None means the client's own timeout. `node` is the
-    name or the address of a node. All methods raise a `RaftdError` if no node answers in time.
+    In all methods, `timeout_s` is the retry deadline in seconds (None uses the client's timeout), and `node` is a node
+    name or address. They raise `RaftdError` if no node responds in time.
     """
 
     def __init__(self, admin: Administration, thread: LoopThread) -> None:
@@ -103,19 +103,21 @@ class BlockingAdministration(_SyncWrapper[Administration]):
 
 
 class Client(Caller, _SyncWrapper[AsyncClient]):
-    """A client of one cluster. It can be used by several threads at the same time.
+    """A blocking, thread-safe client for one cluster.
+
+    Example::
 
         with Client() as client:
             power = client.call(pow, 2, 10).result()
             accepted = client.submit(Submission("shell", ("echo", "hello")))
             output = client.result(accepted.task_id)
 
-    ``Client("test")`` chooses another cluster than the default. ``call`` and ``map`` run Python functions, ``submit``
-    runs tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` show what happens. ``admin`` has
-    the methods for operators.
+    ``Client("test")`` selects a cluster by name. Use ``call`` and ``map`` to run Python functions, ``submit`` to run
+    tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` to monitor them. Operator methods are
+    under ``admin``.
 
-    Each method finds the leader by itself. If a request fails but may succeed later, the method repeats it for up to
-    `timeout_s` seconds, and then raises a `RaftdError`.
+    The client discovers the leader automatically. It retries transient failures for up to `timeout_s` seconds, and then
+    raises `RaftdError`.
     """
 
     @validate_call
@@ -129,24 +131,23 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         unreachable_timeout_s: float = UNREACHABLE_TIMEOUT_S,
         max_in_flight: int = MAX_IN_FLIGHT,
     ) -> None:
-        """Create a client. It connects with the first request.
+        """Create a client. It connects on the first request.
 
         Args:
-            cluster: the name of a local cluster, or `Endpoints`. If ``cluster`` and ``address`` are None, the cluster
-                is that of RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE or RAFTCTL_CLUSTER, that of ``raftctl cluster use``, or
+            cluster: a local cluster's name, or `Endpoints`. Without `cluster` and `address`, the client falls back to
+                RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the ``raftctl cluster use`` selection, and finally
                 ``default``.
-            address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, chooses the nodes to ask.
-                An address alone does not say which cluster is meant, so it also needs ``cluster``, RAFTCTL_JOIN_FILE,
-                or a default cluster that has these nodes.
-            token: the secret that each call contains. None uses that of the local cluster, the join file or the task.
-            timeout_s: how long to repeat a request before it fails, in seconds. None is 10 seconds, or longer if the
-                elections of the cluster take long.
-            unreachable_timeout_s: if no node answers for this many seconds, the futures of all calls fail.
-            max_in_flight: how many calls of functions may be in the cluster at a time; others wait in this process.
+            address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, selects the nodes to
+                contact. Addresses alone do not identify a cluster, so they also require `cluster`, RAFTCTL_JOIN_FILE,
+                or a default cluster that contains these nodes.
+            token: the access token. Defaults to the token from the local cluster, the join file or the current task.
+            timeout_s: seconds to retry a request. Defaults to 10, or more if the cluster has slow elections.
+            unreachable_timeout_s: seconds without a response from any node after which all futures fail.
+            max_in_flight: the maximum number of function calls in the cluster. Additional calls queue locally.
 
         Raises:
-            CliError: there is no such cluster.
-            UsageError: an address or the token is not valid, or the cluster of an address is not known.
+            CliError: the cluster does not exist.
+            UsageError: an address or the token is invalid, or an address belongs to no known cluster.
         """
         endpoints = find_endpoints(cluster, address, token)
 
@@ -173,9 +174,9 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Requests that other threads are making fail with `ClientClosed`. Idempotent.
+        """Close the client. Requests in progress on other threads fail with `ClientClosed`.
 
-        Does nothing in a fork of the process that created the client.
+        Does nothing if the client is already closed, or in a forked child.
         """
         self._thread.close(self._connection.close, self._connection.driver.join)
 
@@ -236,19 +237,19 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         timeout_s: float | None = None,
         progress: bool = False,
     ) -> list[Any]:
-        """Wait for calls; return their results in the order of `futures`.
+        """Wait for calls and return their results in the order of `futures`.
 
         Args:
-            futures: what `call` or `map` returned.
-            return_exceptions: return exceptions in the place of results. Otherwise, raise the first exception at once.
-            timeout_s: how long to wait, in seconds; None waits forever.
-            progress: show a line with the number of calls that have ended, if stdout is a terminal or a notebook.
+            futures: futures from `call` or `map`.
+            return_exceptions: return exceptions as results, instead of raising the first one immediately.
+            timeout_s: seconds to wait. None waits forever.
+            progress: show a progress bar in a terminal or notebook.
 
         Raises:
-            WaitTimedOut: not all have ended in time; they continue.
+            WaitTimedOut: the timeout expired. The calls continue.
         """
         calls = list(futures)
         with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():
             done = self._thread.run(wait_all(calls, return_exceptions=return_exceptions, timeout_s=timeout_s))
-        # Raise the exception of a failed call here, not on the event loop: a SystemExit would stop the loop.
+        # Raise a call's exception on this thread: a SystemExit would stop the event loop.
         return collect_results(done, return_exceptions=return_exceptions)

@@ -1,1 +1,1 @@
-"""How tasks and function calls are submitted, and how their results come back. Read `core` first, then `driver`."""
+"""Submission of tasks and function calls, and delivery of their results. Start with `core`, then `driver`."""

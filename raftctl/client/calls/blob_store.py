@@ -1,4 +1,4 @@
-"""Blobs that many calls read, such as the environment of the program, or a large table."""
+"""Blob transfers for function calls: results, and shared inputs such as the runtime environment or a large table."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from raftctl.client.models import BlobRef
 from raftctl.client.routing.sender import Sender
 
 CACHE_TTL_S = 30.0
-"""How long a client relies on a blob that it has stored. The cluster keeps unused blobs for at least a minute."""
+"""How long an upload is assumed to persist. The cluster retains unreferenced blobs for at least a minute."""
 
 CACHE_PRUNE_SIZE = 1000
-"""With this many stored blobs, forget those that must be confirmed again."""
+"""Expired entries are pruned once the cache reaches this size."""
 
 MAX_CONCURRENT_TRANSFERS = 8  # more could slow each other down until they time out
 
@@ -31,17 +31,17 @@ class CallBlobStore(BlobStore):
         self._in_progress: dict[str, asyncio.Event] = {}
 
     def are_stored(self, digests: Iterable[str]) -> bool:
-        """Return whether the cluster certainly has all these blobs."""
+        """Return whether all these blobs are known to be in the cluster."""
         cutoff_s = time.monotonic() - CACHE_TTL_S
         return all(self._stored_at_s.get(digest, cutoff_s) > cutoff_s for digest in digests)
 
     def invalidate(self, digests: Iterable[str]) -> None:
-        """Let the next `store` send these blobs again."""
+        """Make the next `store` upload these blobs again."""
         for digest in digests:
             self._stored_at_s.pop(digest, None)
 
     async def store(self, blobs: Mapping[str, bytes]) -> None:
-        """Store these blobs, given by digest, unless the cluster certainly has them. Raises like `Client.blob_put`."""
+        """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Client.blob_put`."""
         if not self.are_stored(blobs):
             with self._uploads.keep([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
                 await self._store_each(blobs)
@@ -60,8 +60,7 @@ class CallBlobStore(BlobStore):
         for digest, data in blobs.items():
             while not self.are_stored([digest]):
                 if digest in self._in_progress:
-                    # All calls that wait here continue at the same time. So one request can submit the tasks of many
-                    # calls.
+                    # All waiters resume together, so their calls can share one request.
                     await self._in_progress[digest].wait()
                     continue
                 done = self._in_progress[digest] = asyncio.Event()
@@ -72,12 +71,11 @@ class CallBlobStore(BlobStore):
                 finally:
                     del self._in_progress[digest]
                     done.set()
-        # They were renewed meanwhile. Without this, two slow blobs would be confirmed in turn for ever.
+        # The keepalive has renewed them. Otherwise two slow uploads could alternately expire forever.
         for digest in uploaded:
             self._mark_stored(digest)
 
     def _mark_stored(self, digest: str) -> None:
-        """Record that a blob was stored now."""
         if len(self._stored_at_s) >= CACHE_PRUNE_SIZE:
             self._stored_at_s = {
                 key: at_s for key, at_s in self._stored_at_s.items() if self.are_stored([key])

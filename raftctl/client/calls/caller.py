@@ -1,4 +1,4 @@
-"""Calling functions on the cluster: the methods that `AsyncClient` and `Client` share."""
+"""The function call API that `Client` and `AsyncClient` share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class Caller:
-    """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
+    """Calls functions on the cluster nodes that allow ``python`` tasks."""
 
     def __init__(
         self, maps: MapRegistry, surroundings: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
@@ -27,30 +27,31 @@ class Caller:
         return f"<{type(self).__name__} {self._submitter.maps.driver}>"
 
     def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Run ``fn(*args, **kwargs)`` on the cluster. Returns its future at once.
+        """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
+
+        Example::
 
             quotient, remainder = client.call(divmod, 17, 5).result()
 
-        The function and its arguments are pickled with cloudpickle before this method returns. The pickle includes
-        lambdas, closures and everything that the main program defines. Functions and classes of modules are imported on
-        the node. Only nodes with your minor version of Python get it. If a node is lost, the function may run more than
-        once; only one result counts.
+        The function and its arguments are serialized with cloudpickle before this method returns. Lambdas, closures and
+        definitions in the main module are pickled by value; other functions and classes are imported on the node. Only
+        nodes with the same Python minor version are eligible. Execution is at-least-once: if a node is lost, the
+        function may run again, but only one result is used.
 
-        An argument can be the future of another call. The new call then starts when the other one has ended, and gets
-        its result as the argument. If the other call fails, the new one fails with the same error. Type checkers accept
-        a future as an argument if `fn` is a ``Callable[..., T]``.
+        An argument can be another call's future. The new call then waits for it and receives its result, or fails with
+        the same error. Type checkers accept this if `fn` is a ``Callable[..., T]``.
 
-        All errors, including those of pickling, are raised by the future.
+        All errors, including pickling errors, are raised by the future.
         """
         return self._submitter.send(self._submitter.prepare(fn, args, kwargs))
 
     def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[Future[T]]:
-        """Run `fn` once for each tuple of ``zip(*iterables)``; return the futures in that order.
+        """Call `fn` for each tuple in ``zip(*iterables)``, and return the futures in order.
 
-        All calls get the environment and the directory that this program has now.
+        The environment and working directory are captured once for all calls.
 
-        With the option ``name``, the calls are one job, which `futures` finds again in any program. Errors of pickling
-        are then raised at once. A `Client` returns when the cluster has accepted the job, and raises a refusal.
+        With the ``name`` option, the calls form one job, and any process can reattach to it with `futures`. Pickling
+        errors are then raised immediately, and a `Client` blocks until the job is accepted or raises if it is rejected.
         """
         rows = self._submitter.prepare_map(fn, zip(*iterables, strict=False))
         if isinstance(rows, NamedMap):
@@ -61,16 +62,19 @@ class Caller:
             return [self.call(fn, *row) for row in rows]
 
     def with_options(self, **options: Any) -> Caller:
-        """Return a caller whose calls have these options. An option is a field of `Submission`, such as ``retries``.
+        """Return a caller that applies these options to every call.
+
+        Example::
 
             client.with_options(retries=3, priority=5).map(fn, xs)
 
-        There is one more option, ``send_modules``. With False, nodes on other machines do not get the modules of this
-        program. Choose this if the modules are installed there.
+        Args:
+            **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
+                program's modules to remote nodes that already have them installed.
 
         Raises:
-            TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
-            InvalidRequest: there is no such directory, or the value of an option is invalid.
+            TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.
+            InvalidRequest: a directory does not exist, or an option value is invalid.
         """
         submitter = self._submitter.with_options(**options)
         return Caller(submitter.maps, submitter.runtime_env, submitter.template)

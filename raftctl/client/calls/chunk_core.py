@@ -1,10 +1,10 @@
-"""Which calls of a ``map`` share a task, as a pure core. The calls of one task are a *chunk*.
+"""Sans-I/O policy for adaptively grouping ``map`` calls into *chunks* that share a task.
 
-A task costs the cluster up to 10 ms of CPU time if it shares its commits with no others. The first calls are single
-tasks, and measure the function. If it is quick, the others go out in chunks. A chunk that meets a slow call or takes
-too long returns the calls that it has not started, and they are divided again.
+A task costs the cluster up to 10 ms of CPU time unless its commits are batched. The first calls run individually to
+measure the function; if it is fast, the rest are chunked. A chunk that hits a slow call or runs too long returns its
+unstarted calls for redistribution.
 
-Slow calls are often neighbours in the input. So calls are dealt to `STRIPE_WIDTH` chunks in turn, like cards.
+Slow calls tend to be adjacent in the input, so calls are striped round-robin across `STRIPE_WIDTH` chunks.
 """
 
 from __future__ import annotations
@@ -18,26 +18,27 @@ from typing import Generic, TypeVar
 C = TypeVar("C")
 
 STRIPE_WIDTH = 32
-SHORT_CALL_S = 0.02  # longer calls stay single
-TARGET_CHUNK_S = 0.1  # how long a chunk should run: ten times the cost of its task
-MAX_CHUNK_SIZE = 128  # the most calls in a chunk; with small arguments and results, it then needs no blobs
-WINDOW = 128  # while calls are quick, further ones wait until fewer tasks than this are open
+SHORT_CALL_S = 0.02  # longer calls are not chunked
+TARGET_CHUNK_S = 0.1  # ten times the per-task overhead
+MAX_CHUNK_SIZE = 128  # small arguments and results then still fit inline, without blobs
+WINDOW = 128  # the limit on in-flight tasks while calls are short
 
 WINDOW_DOUBLING_S = 0.1
-"""The window doubles at this interval, until a quick call ends. So slow calls soon reach the cluster, and survive the
-program. If all went out at once, an interpreter that starts slowly would prevent chunks."""
+"""The window doubles at this interval until a short call finishes, so slow calls soon reach the cluster and can outlive
+the program. Sending everything up front would prevent chunking whenever an interpreter starts slowly.
+"""
 
 
 class ChunkCore(Generic[C]):
-    """Divides the calls of one ``map`` into chunks.
+    """Groups the calls of one ``map`` into chunks.
 
     Args:
-        max_in_flight: how many tasks the client lets into the cluster at a time.
+        max_in_flight: the client's limit on in-flight tasks.
 
     Attributes:
-        waiting: the calls that have no task. Any thread may append to it.
-        is_flushed: whether ``map`` has added its calls, so that it is useless to wait for more.
-        due_s: when `take_chunks` must be called again if calls wait, or may come.
+        pending: calls not yet assigned to a task. Any thread may append to it.
+        is_flushed: whether ``map`` has added all its calls, so that partial chunks need not wait.
+        due_s: when to call `take_chunks` again if calls are pending or expected.
     """
 
     def __init__(self, max_in_flight: int) -> None:
@@ -45,27 +46,27 @@ class ChunkCore(Generic[C]):
         self.is_flushed = False
         self.due_s = math.inf
         self._size = 1
-        self._max_size = sys.maxsize  # twice what a chunk could run, for example because of large results
+        self._max_size = sys.maxsize  # twice what a chunk managed to run; large results can limit this
         self._max_in_flight = max_in_flight
         self._width = min(STRIPE_WIDTH, max_in_flight)
         self._window = self._width
-        # The time of a call in the last tasks. The shortest counts, because a busy machine interrupts some of them.
+        # Recent per-call durations. The minimum is used, because a busy machine inflates some samples.
         self._durations_s: deque[float] = deque(maxlen=6)
-        self._is_measuring = True  # until the first calls have ended, or `WINDOW_DOUBLING_S` has passed
-        self._in_flight = 0  # tasks that have not ended
-        self._failed_calls: list[C] = []  # the calls of chunks that have crashed or failed
+        self._is_measuring = True  # until the first calls finish or `WINDOW_DOUBLING_S` elapses
+        self._in_flight = 0  # unfinished tasks
+        self._failed_calls: list[C] = []  # from crashed or failed chunks; retried individually
 
     @property
     def is_ready(self) -> bool:
-        """Whether there is room for further tasks, and enough calls wait."""
+        """Whether the window is open and enough calls are pending."""
         min_pending = 1 if self.is_flushed or self._size == 1 else self._size * self._width
         return self._in_flight < self._window and len(self.pending) >= min_pending
 
     def take_chunks(self, now_s: float, *, is_reachable: bool) -> list[list[C]]:
-        """Return the chunks to send now. Call `on_finished` for each of them.
+        """Return the chunks to send now. The caller must report each one to `on_finished`.
 
         Args:
-            is_reachable: whether the cluster has accepted a task. Until then, more tasks would only wait here.
+            is_reachable: whether the cluster has accepted a task. Until then, a larger window only queues more locally.
         """
         is_due = now_s >= self.due_s
         if is_due and is_reachable:
@@ -75,23 +76,23 @@ class ChunkCore(Generic[C]):
             self.due_s = now_s + WINDOW_DOUBLING_S
         chunks, self._failed_calls = [[call] for call in self._failed_calls], []
         self._in_flight += len(chunks)
-        # If the input comes slowly, do not wait for full chunks.
+        # Do not wait for full chunks if the input is slow.
         while self.is_ready or (is_due and self.pending and self._in_flight < self._window):
             calls = [self.pending.popleft() for _ in range(min(self._size * self._width, len(self.pending)))]
             count = min(self._width, len(calls))
-            # Calls often get slower towards the end. So the chunks with the last ones go first, and get the free slots.
+            # Later calls are often slower, so the chunks that contain the last ones take the free slots first.
             order = range(count) if count == len(calls) else reversed(range(len(calls) - count, len(calls)))
             chunks += [calls[position % count :: count] for position in order]
             self._in_flight += count
         return chunks
 
     def on_finished(self, ran_count: int, elapsed_s: float, remaining: Sequence[C] = ()) -> None:
-        """Handle the end of a task. If it reports on none of its calls, the rest goes out singly.
+        """Handle a finished task. If it reported no calls, they are retried individually.
 
         Args:
-            ran_count: how many calls it has measured.
-            took_s: how long these took together.
-            rest: its calls that must be sent again.
+            ran_count: the number of calls that it measured.
+            elapsed_s: their total duration.
+            remaining: the calls to resend.
         """
         self._in_flight -= 1
         if not ran_count:
@@ -102,7 +103,7 @@ class ChunkCore(Generic[C]):
         call_s = min(self._durations_s)
         best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
         if best_size > 1:
-            # Let the first calls end. Otherwise, some slots would get two chunks while others soon have none.
+            # Wait for the first calls to finish, or some slots would receive two chunks while others go idle.
             self._window = 1 if self._is_measuring and self._in_flight else min(WINDOW, self._max_in_flight)
         self._max_size = 2 * ran_count if remaining else max(self._max_size, 2 * ran_count)
         self._size = min(best_size, self._max_size)

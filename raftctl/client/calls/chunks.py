@@ -1,6 +1,6 @@
-"""Sends the calls of a ``map`` in the chunks that `chunk_core` chooses, and gives each call its result or exception.
+"""Sends the chunks that `chunk_core` plans, and distributes their outcomes to the individual futures.
 
-The function is pickled once, and the arguments of each call by themselves. ``raftd.tasks.chunks`` runs them.
+The function is pickled once, and each call's arguments separately. ``raftd.tasks.chunks`` is the node side.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _CONNECTION_ERRORS = errors.ClusterLost, errors.ClientClosed
 
 
 class ChunkedFuture(Future[Any]):
-    """The future of a call that may share its task with others.
+    """The future for a call that may share its task with other calls.
 
     Attributes:
         arguments: the pickled arguments.
-        kept: see `Call`.
-        task: the future of its chunk; None while it has none.
+        refs: see `Call`.
+        task: the chunk's future, or None while the call is unassigned.
     """
 
     def __init__(self, chunker: ChunkDriver, arguments: bytes, refs: object) -> None:
@@ -40,15 +40,17 @@ class ChunkedFuture(Future[Any]):
         self.task: Future[Any] | None = None
 
     def running(self) -> bool:
-        """Return whether its chunk runs."""
+        """Return whether the call's chunk is running."""
         task = self.task
         return task is not None and task.running()
 
     def cancel(self) -> bool:
-        """Cancel the call and the others of its chunk, unless that has started. ``map`` never cancels only one call."""
+        """Cancel the whole chunk unless it has started. ``map`` never cancels just one call."""
         if self.done():
             return self.cancelled()
-        self._chunker.is_cancelled = True  # before `task` is read: the event loop may be about to set it
+        self._chunker.is_cancelled = (
+            True  # set before reading `task`, which the event loop may be about to assign
+        )
         if (task := self.task) is not None and not task.cancel():
             self.task_id = task.task_id
             return False
@@ -56,15 +58,10 @@ class ChunkedFuture(Future[Any]):
 
 
 class ChunkDriver:
-    """The calls of one ``map``. The private methods that send and end tasks run on the client's event loop.
+    """Drives a `ChunkCore` for one ``map``. Tasks are sent and completed on the client's event loop.
 
     Args:
-        calls: sends the tasks.
-        function: a call of the function without arguments. It is never sent.
-        max_in_flight: see `ChunkCore`.
-
-    Attributes:
-        is_cancelled: whether calls that have not started are no longer wanted.
+        function: an argumentless call that serves as a template and is never sent.
     """
 
     def __init__(self, driver: CallDriver, function: Call, max_in_flight: int) -> None:
@@ -72,30 +69,30 @@ class ChunkDriver:
         self._driver = driver
         self._function = function
         self._core = ChunkCore[ChunkedFuture](max_in_flight)
-        self._wakeup_pending = False  # whether the event loop is going to run `_send`
+        self._wakeup_pending = False  # whether `_send` is scheduled
         self._timer: asyncio.TimerHandle | None = None
         self._is_reachable = False  # whether the cluster has accepted a task
-        self._last_task: Future[Any] | None = None  # the task that was sent last, until a task ends
-        self._connection_error: BaseException | None = None  # why no further task can be sent
+        self._last_task: Future[Any] | None = None  # cleared when any task finishes
+        self._connection_error: BaseException | None = None  # fails all subsequent tasks
 
     def create_future(self, args: tuple[Any, ...]) -> ChunkedFuture | None:
-        """Return the future for a call; None if it must be an ordinary call, for example with large arguments."""
+        """Return a future for the call, or None if it cannot be chunked, for example because of large arguments."""
         try:
             pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
-        except Exception:  # an ordinary call reports this error, or waits for the futures among the arguments
+        except Exception:  # a regular call reports the error, or waits for future arguments
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
             return None
         return ChunkedFuture(self, b"".join(pieces), self._function.refs and args)
 
     def add(self, future: ChunkedFuture) -> None:
-        """Send a call, now or together with later ones."""
+        """Queue a call for the next chunks."""
         self._core.pending.append(future)
         if self._core.is_ready or self._timer is None:
             self._wake()
 
     def flush(self) -> None:
-        """Stop waiting for further calls to fill the chunks."""
+        """Stop waiting for more calls to fill the chunks."""
         self._core.is_flushed = True
         self._wake()
 
@@ -112,7 +109,7 @@ class ChunkDriver:
             self._start(futures)
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None  # before `pending` is read: `add` must wake the loop for later calls
+        self._timer = None  # clear before reading `pending`, so that a concurrent `add` wakes the loop
         if self._core.pending:
             self._timer = loop.call_at(self._core.due_s, self._send)
 
@@ -160,7 +157,7 @@ class ChunkDriver:
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
         else:
-            remaining = futures  # for example, the chunk has exceeded a limit that its calls alone may keep
+            remaining = futures  # the chunk may have exceeded a limit that individual calls would not
         self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()
 
@@ -174,5 +171,5 @@ class ChunkDriver:
 
 
 def _set_unless_cancelled(setter: Callable[[Any], None], outcome: object) -> None:
-    with contextlib.suppress(concurrent.futures.InvalidStateError):  # the call was cancelled meanwhile
+    with contextlib.suppress(concurrent.futures.InvalidStateError):
         setter(outcome)

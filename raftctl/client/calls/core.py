@@ -1,17 +1,16 @@
-"""What a client submits, as a pure core: it decides what to send, and what the answers of the cluster mean.
+"""Sans-I/O state machine for client submissions.
 
-`CallCore` gets events, and returns the actions that the client must carry out, in this order. It does no input or
-output, so tests can try every order of events. `calls.Calls` connects it to futures, blobs and the cluster.
+`CallCore` consumes events and returns actions to execute in order, so tests can explore any interleaving. `CallDriver`
+connects it to futures, blobs and the cluster.
 
-A *call* runs a function, and the client wants its result. A *request* submits a task or array, and the client wants
-only the ids. All of them are in one dictionary, and each has a `Stage`:
+There are two kinds of *operation*. A *call* runs a function and completes with its result. A *request* submits a task
+or job array and completes with the assigned ids. Each moves through these stages::
 
-    call:     WAITING -> QUEUED <-> STORING
-                         QUEUED <-> SENT -> ACCEPTED -> FETCHING -> ENDED
-    request:             QUEUED <-> SENT                         -> ENDED
+    call:     WAITING -> QUEUED <-> UPLOADING
+                         QUEUED <-> SENT -> ACCEPTED -> FETCHING -> FINISHED
+    request:             QUEUED <-> SENT                         -> FINISHED
 
-If a connection breaks, the submissions without an answer return to the queue. The client sends them again with the same
-request ids, so the cluster creates no task twice.
+After a disconnect, unacknowledged operations are resent with the same request ids, so the cluster deduplicates them.
 """
 
 from __future__ import annotations
@@ -38,29 +37,29 @@ from raftd.tasks.files import PINNED_PREFIX
 
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 2.0
-OVERLOAD_BACKOFF_S = 1.0  # about how long to send nothing after an overloaded leader has refused something
-MAX_IN_FLIGHT_BYTES = 4 * 1024**3  # with this many bytes in the cluster, further calls wait in this process
-MAX_WAIT_FOR_IDS = 10_000  # one message can ask for the results of this many tasks
-LINGER_PER_CALL_S = 0.0001  # less than the cluster needs for a call, so it does not run out of work
+OVERLOAD_BACKOFF_S = 1.0  # before jitter
+MAX_IN_FLIGHT_BYTES = 4 * 1024**3  # beyond this, calls queue locally
+MAX_WAIT_FOR_IDS = 10_000  # per message
+LINGER_PER_CALL_S = 0.0001  # below the cluster's time per call, so that it never starves
 MAX_LINGER_S = 0.05
-TIMER_PRECISION_S = 0.001  # a shorter wait is left out, and a timer may be this much too early
+TIMER_PRECISION_S = 0.001  # shorter waits are skipped, and timers may fire this early
 
 
 class Stage(IntEnum):
-    """What happens to a call or request now. From STORING to ACCEPTED, a call uses room in the cluster."""
+    """An operation's lifecycle stage. From UPLOADING to ACCEPTED, a call counts as in flight."""
 
     WAITING = 0
-    """It waits for the results of other calls, which are its arguments."""
+    """Waiting for the futures among its arguments."""
     QUEUED = 1
-    """It waits for a connection, and for its turn."""
+    """Waiting to be sent."""
     UPLOADING = 2
-    """The blobs that its task reads are being stored."""
+    """Its input blobs are being uploaded."""
     SENT = 3
-    """It was sent, and the cluster has not answered yet."""
+    """Sent, but not yet acknowledged."""
     ACCEPTED = 4
-    """The cluster has the task. Its end is awaited."""
+    """Acknowledged, and waiting for its task to finish."""
     FETCHING = 5
-    """The task has ended, and its result is being fetched."""
+    """Its result blob is being downloaded."""
     FINISHED = 6
 
 
@@ -71,14 +70,14 @@ class Call(Struct, eq=False):
     """A function call.
 
     Attributes:
-        template: the submission of the call's task, without the payload and the request id.
-        pickled: the pickled call; empty after the cluster has accepted the call.
-        blobs: further blobs that the task reads and that other calls share, by digest.
-        arguments: futures whose results are arguments of the call. The call is sent when they have ended.
-        request_id: the id of the submission; empty until it is sent.
-        stored_bytes: how many bytes the cluster must store for this call, and for no earlier one.
-        kept: objects that must exist until the call has ended.
-        was_reuploaded: whether the cluster has refused it once because it lacked a blob.
+        template: the task submission, without payload and request id.
+        pickled: the pickled call. Released once the cluster accepts it.
+        blobs: additional input blobs shared with other calls, by digest.
+        arguments: futures passed as arguments, which must complete before the call is sent.
+        request_id: the idempotency key. Empty until the call is first sent.
+        stored_bytes: the cluster storage that this call adds, excluding data shared with earlier calls.
+        refs: objects to keep alive until the call finishes.
+        was_reuploaded: whether the call has used its one retry after a missing blob.
     """
 
     future: Future[Any]
@@ -93,19 +92,19 @@ class Call(Struct, eq=False):
     was_reuploaded: bool = False
 
     def digests(self) -> Iterator[str]:
-        """Yield the digests of all blobs that the task reads."""
+        """Yield the digests of all input blobs."""
         yield from self.blobs
         yield from self.pickled.parts
 
     def encode(self) -> pb.Submission:
-        """Return the message for the next try."""
+        """Build the message to send or resend."""
         submission = pb.Submission()
         submission.CopyFrom(self.template)
         if self.request_id:
             submission.request_id = self.request_id
             set_request_age(submission)
         else:
-            # Create the id only now: it contains the current time, and the cluster refuses ids that are too old.
+            # Generate the id as late as possible: it contains a timestamp, and the cluster rejects expired ids.
             submission.request_id = self.request_id = new_request_id()
             submission.request_age_ms = 0
         submission.payload = self.pickled.payload()
@@ -115,10 +114,10 @@ class Call(Struct, eq=False):
 
 
 class Request(Struct, eq=False):
-    """A task or array that a caller submits, and whose ids it wants.
+    """A task or job array submission.
 
     Attributes:
-        future: gets None if there is no answer at the time ``deadline_s``.
+        future: resolves to the ids or the rejection, or to None at `deadline_s`.
     """
 
     future: asyncio.Future[Accepted | Exception | None]
@@ -127,7 +126,7 @@ class Request(Struct, eq=False):
     stage: Stage = Stage.WAITING
 
     def encode(self) -> pb.Submission:
-        """Return the message for the next try."""
+        """Return the message to send or resend."""
         set_request_age(self.submission)
         return self.submission
 
@@ -139,50 +138,46 @@ Operation = TypeVar("Operation", bound="Call | Request")
 
 
 class Send(Struct, frozen=True):
-    """Send this message over the connection."""
+    """Write a message to the stream."""
 
     message: pb.RunRequest
 
 
 class UploadBlobs(Struct, frozen=True):
-    """Store the blobs that all these calls read. Then pass each call to `CallCore.on_uploaded`, or to `CallCore.end`."""
+    """Upload the blobs that these calls share, then pass each call to `CallCore.on_uploaded` or `CallCore.remove`."""
 
     calls: Sequence[Call]
 
 
 class InvalidateBlobs(Struct, frozen=True):
-    """Do not rely on these blobs any more: the cluster lacks one of them."""
+    """Drop these blobs from the upload cache, because the cluster is missing one of them."""
 
     digests: Sequence[str]
 
 
 class ReportStatus(Struct, frozen=True):
-    """Note that the cluster has a call whose task did not end at once.
-
-    Attributes:
-        is_running: whether the task has started.
-    """
+    """Report that a call was accepted or has started. Skipped for calls that finish immediately."""
 
     call: Call
     is_running: bool
 
 
 class FinishCall(Struct, frozen=True):
-    """Complete the future of a call. If the result is a blob, fetch it first, and then call `CallCore.end`."""
+    """Complete a call's future. If the result is a blob, fetch it first and then call `CallCore.remove`."""
 
     call: Call
     end: pb.TaskEnd
 
 
 class Resolve(Struct, frozen=True):
-    """Complete the future of a request, or let the future of a call fail."""
+    """Complete a request's future, or fail a call's future."""
 
     operation: Call | Request
     outcome: Accepted | Exception
 
 
 class CancelTask(Struct, frozen=True):
-    """Cancel the task of a call that was cancelled."""
+    """Cancel the task behind a cancelled future."""
 
     task_id: str
 
@@ -194,7 +189,7 @@ class SetTimer(Struct, frozen=True):
 
 
 class Reconnect(Struct, frozen=True):
-    """End the connection and use another node, because this one cannot accept tasks now."""
+    """Fail over to another node, because this one cannot accept tasks."""
 
     error: errors.Unavailable
 
@@ -213,15 +208,15 @@ Action: TypeAlias = (
 
 
 class CallCore:
-    """Decides what happens to the calls and requests of a client.
+    """Batching, flow control and retries for one client's operations.
 
     Args:
-        max_in_flight: how many calls may be in the cluster at a time.
-        are_stored: returns whether the cluster certainly has these blobs.
-        jitter: returns a random factor, so that the clients of an overloaded leader do not all come back together.
+        max_in_flight: the maximum number of calls in the cluster.
+        are_stored: returns whether these blobs are known to be in the cluster.
+        jitter: returns a random backoff factor, to avoid a thundering herd on an overloaded leader.
 
     Attributes:
-        why: the most useful reason why requests have not been answered; None if the last ones were.
+        last_error: the most informative reason why requests are stalled, or None after a response.
     """
 
     def __init__(
@@ -234,51 +229,49 @@ class CallCore:
         self._are_stored = are_stored
         self._jitter = jitter
         self.last_error: errors.RaftdError | None = None
-        self._operations: dict[object, Call | Request] = {}  # everything that has not ended, by its future
-        # The following only find what is in `_operations`. The queues have the order in which to send. They may still
-        # contain what has ended; it is skipped.
-        self._sent: dict[str, Call] = {}  # by request id: calls that were sent at least once
+        self._operations: dict[object, Call | Request] = {}  # all unfinished operations, by future
+        # The following collections index `_operations`. The queues are in send order, and finished entries are dropped
+        # from them lazily.
+        self._sent: dict[str, Call] = {}  # calls sent at least once, by request id
         self._calls: deque[Call] = deque()
-        self._uploaded: deque[Call] = deque()  # calls whose blobs have just been stored; they are sent first
+        self._uploaded: deque[Call] = deque()  # sent ahead of `_calls`
         self._requests: deque[Request] = deque()
-        self._sent_requests: list[
-            Request
-        ] = []  # the requests that were sent together, until they are answered
-        self._in_flight_count = 0  # how many calls may be in the cluster
+        self._sent_requests: list[Request] = []  # the one unacknowledged batch
+        self._in_flight_count = 0
         self._in_flight_bytes = 0
-        # How many calls may be in the cluster. It becomes finite when the cluster refuses calls because its queue is
-        # full. Without it, all waiting calls would be sent again and again, with their inputs.
+        # The congestion window, in calls. It becomes finite when the cluster's queue is full, which avoids repeatedly
+        # resending every queued call with its inputs.
         self._window = math.inf
         self._is_connected = False
-        self._unwatched_ids: list[str] = []  # accepted tasks whose ends this connection does not report yet
+        self._unwatched_ids: list[str] = []  # accepted tasks that the current stream is not yet waiting for
         self._backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
-        self._send_calls_at_s = 0.0  # the queue was full: send no calls before this time
-        self._send_at_s = 0.0  # the leader was overloaded: send nothing before this time
-        self._linger_from_s = -math.inf  # when the last calls were sent, if all fitted into the message
-        self._linger_until_s = -math.inf  # the time of the last `SetTimer` for lingering calls
+        self._send_calls_at_s = 0.0  # calls back off until then after a full queue
+        self._send_at_s = 0.0  # everything backs off until then after an overload
+        self._linger_from_s = -math.inf  # when calls were last sent without leaving a backlog
+        self._linger_until_s = -math.inf  # when the latest linger timer fires
         self._actions: list[Action] = []
 
-    # --- questions ----------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def calls(self) -> list[Call]:
-        """All calls that have not ended."""
+        """All unfinished calls."""
         return [op for op in tuple(self._operations.values()) if isinstance(op, Call)]
 
     @property
     def requests(self) -> list[Request]:
-        """All requests that have not ended."""
+        """All unfinished requests."""
         return [op for op in self._operations.values() if isinstance(op, Request)]
 
     @property
     def is_idle(self) -> bool:
-        """Whether everything has ended."""
+        """Whether all operations have finished."""
         return not self._operations
 
-    # --- events from the callers --------------------------------------------------------------------------------------
+    # --- caller events ------------------------------------------------------------------------------------------------
 
     def add(self, op: Call | Request) -> None:
-        """Send a call or request as soon as possible. A call with unknown arguments waits until it is added again."""
+        """Queue an operation. A call with future arguments waits until it is added again with their values."""
         if not self._operations:
             self.last_error = None
         self._operations[op.future] = op
@@ -290,34 +283,34 @@ class CallCore:
             self._calls.append(op)
 
     def cancel(self, future: object) -> list[Action]:
-        """Handle that the caller has cancelled a future. If the cluster has the task of a call, cancel the task."""
+        """Handle a cancelled future, cancelling its task if the cluster has accepted it."""
         op = self._operations.get(future)
         if isinstance(op, Call) and op.request_id in self._sent and op.stage is not Stage.FETCHING:
             if op.stage is Stage.ACCEPTED:
                 self._cancel_task(op)
-            # Otherwise it is unknown whether the cluster has the task. The next answer says so.
+            # Otherwise the task may or may not exist, so wait for the reply.
         elif op is not None:
             self.remove(op)
         return self._take_actions()
 
     def remove(self, op: Call | Request) -> None:
-        """Remove a call or request, because its future has ended."""
+        """Remove an operation whose future is done."""
         if self._operations.pop(op.future, None) is not None:
             self._transition(op, Stage.FINISHED)
             if isinstance(op, Call):
                 self._sent.pop(op.request_id, None)
 
     def remove_all(self) -> Sequence[Call | Request]:
-        """Remove everything that has not ended, and return it."""
+        """Remove and return all operations."""
         ops = tuple(self._operations.values())
         for op in ops:
             self.remove(op)
         return ops
 
-    # --- events from the connection -----------------------------------------------------------------------------------
+    # --- stream events ------------------------------------------------------------------------------------------------
 
     def on_connected(self) -> None:
-        """Use a new connection: ask for the ends of all accepted tasks, and send everything else."""
+        """Resume sending, and resubscribe to the results of accepted tasks."""
         self._is_connected = True
         self._unwatched_ids = [
             call.future.task_id
@@ -326,14 +319,14 @@ class CallCore:
         ]
 
     def on_disconnected(self) -> None:
-        """Return everything that was not answered to the queue."""
+        """Requeue all unacknowledged operations."""
         self._is_connected = False
         self._requeue(self._calls, [call for call in self._sent.values() if call.stage is Stage.SENT])
         self._requeue(self._requests, self._sent_requests)
         self._sent_requests.clear()
 
     def on_response(self, response: pb.RunResponse, now_s: float) -> list[Action]:
-        """Handle a message of the cluster."""
+        """Handle a response from the cluster."""
         for batch in response.answers:
             self._on_request_replies(batch.replies, now_s)
         for end in response.ended:
@@ -348,7 +341,7 @@ class CallCore:
         elif response.ended or response.replies:
             self._backoff.reset()
             if self._window < math.inf:
-                self._window += max(self._window // 8, 1)  # find out whether there is more room now
+                self._window += max(self._window // 8, 1)  # probe for more capacity
         for request_id in response.running:
             if request_id in self._sent:
                 self._emit(ReportStatus(self._sent[request_id], is_running=True))
@@ -357,7 +350,7 @@ class CallCore:
         return self._take_actions()
 
     def on_uploaded(self, call: Call) -> None:
-        """Handle the answer to `UploadBlobs`: the call can be sent."""
+        """Queue a call whose `UploadBlobs` action has completed."""
         if call.stage is Stage.UPLOADING:
             self._transition(call, Stage.QUEUED)
             self._uploaded.append(call)
@@ -365,15 +358,15 @@ class CallCore:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, now_s: float) -> list[Action]:
-        """Return the next message to send, and what must be done for later ones. Repeat this until nothing is left."""
+        """Return the next messages, uploads and timers. Call repeatedly until the result is empty."""
         if not self._is_connected:
             return []
         if self._unwatched_ids:
             self._emit(Send(pb.RunRequest(wait_for=self._unwatched_ids[:MAX_WAIT_FOR_IDS])))
             del self._unwatched_ids[:MAX_WAIT_FOR_IDS]
         elif now_s >= self._send_at_s:
-            # Until the last requests are answered, collect further ones. Then send them together. So a thousand tasks
-            # that are submitted one by one cost little more than one task.
+            # Requests accumulate while a batch is outstanding, so a thousand separate submissions cost little more than
+            # one.
             if not self._sent_requests:
                 self._sent_requests = self._send(1, self._requests)
             if (self._calls or self._uploaded) and now_s >= self._send_calls_at_s and not self._linger(now_s):
@@ -381,10 +374,10 @@ class CallCore:
         return self._take_actions()
 
     def _linger(self, now_s: float) -> bool:
-        """Return whether the queued calls wait for further ones. If so, make sure that a `SetTimer` ends the wait.
+        """Return whether to hold queued calls back for batching, and if so, ensure that a timer is set.
 
-        Each message becomes an entry of the log, which costs as much as several calls. So the more calls the cluster
-        already has, the longer is the time between two messages.
+        Each message becomes a log entry, which costs as much as several calls. The delay between messages therefore
+        grows with the number of calls in flight.
         """
         deadline_s = self._linger_from_s + min(self._in_flight_count * LINGER_PER_CALL_S, MAX_LINGER_S)
         earliest_s = now_s + TIMER_PRECISION_S
@@ -402,9 +395,9 @@ class CallCore:
             self._linger_from_s = -math.inf if has_more else now_s
 
     def _send(self, number: int, *queues: deque[Operation]) -> list[Operation]:
-        """Send as many calls or requests as fit into one message with this number. Return them.
+        """Send as many operations as fit in one message, and return them.
 
-        Calls whose blobs are not stored are left out, and calls for which the cluster has no room.
+        Calls are held back if they need an upload or would exceed the in-flight limits.
         """
         if not any(queues):
             return []
@@ -428,7 +421,7 @@ class CallCore:
                     self._transition(op, Stage.UPLOADING)
                     to_upload.append(op)
             queue.popleft()
-        # All calls of a program's first `map` wait for the same blob, its environment.
+        # All calls in a program's first `map` wait for the same blob, the runtime environment.
         for _, calls in groupby(to_upload, key=lambda call: tuple(call.digests())):
             self._emit(UploadBlobs(list(calls)))
         if sent:
@@ -441,14 +434,14 @@ class CallCore:
         return self._in_flight_count >= limit or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES
 
     def _requeue(self, queue: deque[Operation], ops: Sequence[Operation]) -> None:
-        """Return calls or requests to the front of their queue, in the same order."""
+        """Return operations to the front of their queue, preserving their order."""
         for op in reversed(ops):
             if op.stage is not Stage.FINISHED:
                 self._transition(op, Stage.QUEUED)
                 queue.appendleft(op)
 
     def _transition(self, op: Call | Request, stage: Stage) -> None:
-        """Change the stage of a call or request, and count what is in the cluster."""
+        """Change an operation's stage and update the in-flight totals."""
         if isinstance(op, Call):
             was_in_flight, is_in_flight = op.stage in _IN_FLIGHT, stage in _IN_FLIGHT
             if delta := is_in_flight - was_in_flight:
@@ -458,16 +451,16 @@ class CallCore:
                 self._in_flight_bytes += delta * op.stored_bytes
         op.stage = stage
 
-    # --- answers of the cluster ---------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def _on_request_replies(self, replies: Sequence[pb.SubmitReply], now_s: float) -> None:
-        """Handle the replies to the requests of one message."""
+        """Handle the replies to the outstanding request batch."""
         outcomes = [wire.decode_reply(reply) for reply in replies]
         if unavailable := [result for result in outcomes if isinstance(result, errors.Unavailable)]:
             self._emit(Reconnect(unavailable[0]))
             return
         requests, self._sent_requests = self._sent_requests, []
-        if isinstance(outcomes[0], errors.Overloaded):  # an overloaded leader refuses all of them
+        if isinstance(outcomes[0], errors.Overloaded):  # overload rejects the whole batch
             self.last_error = outcomes[0]
             self._requeue(self._requests, requests)
             self._send_at_s = now_s + OVERLOAD_BACKOFF_S * self._jitter()
@@ -475,12 +468,12 @@ class CallCore:
             return
         self.last_error = None
         for request, outcome in zip(requests, outcomes, strict=True):
-            if request.stage is Stage.SENT:  # otherwise the caller does not wait any more
+            if request.stage is Stage.SENT:  # otherwise the caller has stopped waiting
                 self.remove(request)
                 self._emit(Resolve(request, outcome))
 
     def _on_call_reply(self, reply: pb.SubmitReply) -> Call | None:
-        """Handle the reply to a call. If the call must be sent again later, return it."""
+        """Handle a call's reply. Return the call if it must be resent after a backoff."""
         call = self._sent.get(reply.request_id)
         if call is None or call.stage is not Stage.SENT:
             return None
@@ -499,10 +492,10 @@ class CallCore:
         elif error.retryable:
             return call
         elif isinstance(error, errors.BlobNotFound) and not call.was_reuploaded:
-            # A blob is lost, or the cluster has deleted it while this process was paused.
+            # The blob was lost, or garbage collected while this process was suspended.
             call.was_reuploaded = True
             self._emit(InvalidateBlobs(tuple(call.digests())))
-            # The queue is not full, so the call need not wait until another one ends.
+            # The queue is not full, so no backoff is needed.
             self._transition(call, Stage.QUEUED)
             self._uploaded.append(call)
         else:
@@ -510,7 +503,7 @@ class CallCore:
         return None
 
     def _on_task_end(self, end: pb.TaskEnd) -> None:
-        """Handle the end of a call's task. It can be reported twice."""
+        """Handle a finished task, ignoring duplicate reports."""
         call = self._sent.get(end.request_id)
         if call is None or call.stage is Stage.FETCHING:
             return
@@ -522,7 +515,7 @@ class CallCore:
         self._emit(FinishCall(call, end))
 
     def _fail_evicted(self, task_ids: frozenset[str]) -> None:
-        """Fail the calls with these tasks, which the cluster does not know any more."""
+        """Fail the calls whose tasks the cluster has evicted."""
         for call in [call for call in self._sent.values() if call.future.task_id in task_ids]:
             message = f"the record of {call.future.task_id} has been deleted, and its result with it"
             self._fail(call, errors.TaskNotFound(message))

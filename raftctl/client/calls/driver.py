@@ -1,8 +1,7 @@
-"""Everything that a client submits: the tasks of function calls, and the submissions of its callers.
+"""The I/O driver for `CallCore`, running on the client's event loop.
 
-`CallDriver` works on the client's event loop. `core` decides what to send, and `connection` keeps the connection. The event
-loop unpickles only results of built-in types. Unpickling others can execute any code, so it happens on another thread
-(`futures.Completer`).
+The loop unpickles only results of built-in types. Other results can run arbitrary code, so they are unpickled on the
+callback thread. See ``raftctl.client.connection`` for a diagram.
 """
 
 from __future__ import annotations
@@ -36,26 +35,30 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.resources import WAITS_FOR_PYTHON
 from raftd.tasks import call_warnings
 
-log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 T = TypeVar("T")
 
-JOIN_TIMEOUT_S = 5.0  # how long a client that is closed waits for callbacks, because one may never return
+JOIN_TIMEOUT_S = 5.0  # bounds the wait for callbacks on close, since one may hang
 MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
-CANCEL_BATCH_SIZE = 10_000  # the most that nodes accept
-MIN_EXPIRY_INTERVAL_S = 0.02  # look for requests whose timeout has passed at most this often
-FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for the cluster to cancel the last calls
+CANCEL_BATCH_SIZE = 10_000  # the server's limit
+MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
+FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for outstanding cancellations
 
 
 class CallDriver:
-    """Sends what one client submits, and completes the futures.
+    """Executes the core's actions and completes the futures. Implements `StreamObserver` and `FutureOwner`.
 
     Args:
-        sender: sends the requests of the client.
-        title: names the cluster in ``repr``.
-        max_in_flight: how many calls may be in the cluster at a time; others wait in this process.
-        unreachable_timeout_s: if no node answers for this many seconds, all futures fail.
+        on_finished: called when a call's task finishes.
+        title: the cluster's display name.
+        max_in_flight: see `Client`.
+        unreachable_timeout_s: see `Client`.
+
+    Attributes:
+        loop: the client's event loop. Defaults to the loop that makes the first call.
+        on_lost: called when the unreachable timeout expires, before the futures fail.
     """
 
     def __init__(
@@ -77,18 +80,18 @@ class CallDriver:
         self._unreachable_timeout_s = unreachable_timeout_s
         self.loop: asyncio.AbstractEventLoop | None = None
         self._completer = Completer()
-        self._inbox: deque[Call] = deque()  # calls from all threads that the core does not know yet
-        self._wakeup_pending = False  # whether the event loop is going to run `_process_inbox`
+        self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
+        self._wakeup_pending = False  # whether `_process_inbox` is scheduled
         self._tasks: set[asyncio.Task[None]] = set()
         self._expiry_timer: asyncio.TimerHandle | None = None  # runs `_expire` at `_expiry_s`
         self._expiry_s = math.inf
-        self._last_contact_s = 0.0  # when a node last answered
-        self._to_cancel: list[str] = []  # ids of tasks to cancel
+        self._last_contact_s = 0.0
+        self._to_cancel: list[str] = []  # task and job ids
         self._cancel_task: asyncio.Task[None] | None = None
-        self._changed = asyncio.Event()  # set whenever a call may have ended
+        self._changed = asyncio.Event()  # set whenever a call may have finished
         self._closed = False
         self._checked_labels: set[frozenset[tuple[str, str]]] = set()  # see `check_python_version`
-        self._close_lock = threading.RLock()  # held so that no call starts while `close` runs
+        self._close_lock = threading.RLock()  # keeps calls from starting during `close`
         self.on_lost: Callable[[errors.ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._stream.write(action.message),
@@ -104,7 +107,7 @@ class CallDriver:
 
     @property
     def pending_count(self) -> int:
-        """How many calls have not ended."""
+        """The number of unfinished calls."""
         return len(self._inbox) + len(self._core.calls)
 
     def __str__(self) -> str:
@@ -112,10 +115,7 @@ class CallDriver:
         return f"{self._title}: {state}"
 
     def start(self, call: Call) -> None:
-        """Send a call, after the futures among its arguments have ended. Returns at once; safe to call from any thread.
-
-        Raises RaftdError in a fork of the process that created the client.
-        """
+        """Send a call once its future arguments are done. Non-blocking and thread-safe."""
         if self.loop is None:
             self.loop = asyncio.get_running_loop()
         if asyncio._get_running_loop() is self.loop:  # noqa: SLF001  # the variant that never raises
@@ -123,7 +123,7 @@ class CallDriver:
         self._enqueue(call, self.loop)
 
     def adopt(self, map_futures: Iterable[Future[Any]]) -> bool:
-        """Do what `start` does, for futures that have no `Call`. Return whether this thread runs the event loop."""
+        """Bind a named map's futures to the event loop, like `start`. Return whether this is the loop's thread."""
         self.loop = self.loop or asyncio.get_running_loop()
         is_on_loop = asyncio._get_running_loop() is self.loop  # noqa: SLF001  # the variant that never raises
         for future in map_futures if is_on_loop else ():
@@ -131,7 +131,7 @@ class CallDriver:
         return is_on_loop
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        """Run a function on the event loop, if there is one. Safe to call from any thread."""
+        """Schedule a callback on the event loop, if there is one. Thread-safe."""
         if self.loop is not None:
             with contextlib.suppress(RuntimeError):  # the client and its loop are closed
                 self.loop.call_soon_threadsafe(callback)
@@ -140,7 +140,7 @@ class CallDriver:
         with self._close_lock:
             if not self._closed:
                 self._inbox.append(call)
-                if not self._wakeup_pending:  # wake the loop only once, for all new calls
+                if not self._wakeup_pending:  # coalesce wakeups
                     self._wakeup_pending = True
                     loop.call_soon_threadsafe(self._process_inbox)
                 return
@@ -152,12 +152,10 @@ class CallDriver:
         self.send()
 
     def _drain_inbox(self) -> None:
-        self._wakeup_pending = (
-            False  # set this first: `_enqueue` must schedule `_process_inbox` again for later calls
-        )
+        self._wakeup_pending = False  # clear first, so that a concurrent `_enqueue` schedules another wakeup
         while self._inbox:
             call = self._inbox.popleft()
-            if call.future.done():  # it was cancelled, or one of its arguments has failed
+            if call.future.done():  # cancelled, or an argument failed
                 self._core.remove(call)
                 continue
             self._core.add(call)
@@ -167,10 +165,10 @@ class CallDriver:
     async def submit(
         self, submissions: Iterable[pb.Submission], timeout_s: float
     ) -> list[Accepted | Exception]:
-        """Submit tasks and arrays. Return for each its ids, or why it was refused.
+        """Submit tasks and job arrays. Return the ids or the rejection for each.
 
         Raises:
-            Overloaded, Unavailable: no answer came in time.
+            Overloaded, Unavailable: the timeout expired.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
@@ -180,8 +178,8 @@ class CallDriver:
             self._core.add(request)
         if deadline_s < self._expiry_s:
             self._expire_at(deadline_s)
-        # The answers to one message wake all its callers, which often submit again. So send in the next turn of the
-        # event loop. Otherwise the first new request would be sent alone, and the others would wait for its answer.
+        # One response wakes many callers, which often submit again. Defer sending to the next loop iteration, or the
+        # first new request would go out alone and hold up the rest for a round trip.
         if not self._wakeup_pending:
             self._wakeup_pending = True
             loop.call_soon(self._process_inbox)
@@ -198,7 +196,7 @@ class CallDriver:
         return outcomes
 
     def _expire_at(self, at_s: float) -> None:
-        """Set the one timer of all requests. A timer for each would be a fifth of the cost of a submission."""
+        """Set the timer that all requests share. Per-request timers would be a fifth of a submission's cost."""
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         self._expiry_s = at_s
@@ -207,7 +205,7 @@ class CallDriver:
         )
 
     def _expire(self) -> None:
-        """Wake the callers whose timeout has passed."""
+        """Wake the callers whose deadline has passed."""
         now_s, next_s = self._now_s(), math.inf
         for request in self._core.requests:
             if request.deadline_s > now_s:
@@ -217,20 +215,20 @@ class CallDriver:
         self._expire_at(max(next_s, now_s + MIN_EXPIRY_INTERVAL_S))
 
     def join(self, timeout_s: float | None = JOIN_TIMEOUT_S) -> None:
-        """Wait until every future has been completed. Call it after `close`, and not on the event loop."""
+        """Wait for the callback thread to drain. Call this after `close`, and never on the event loop."""
         self._completer.join(timeout_s)
 
     async def close(self) -> None:
-        """Fail all futures that have not ended. Their tasks continue, except those that were cancelled."""
+        """Fail all pending futures. Their tasks continue unless they were cancelled."""
         if self._closed:
             return
         with self._close_lock:
             self._closed = True
         try:
-            with contextlib.suppress(TimeoutError):  # no node answers, so nothing can be cancelled
+            with contextlib.suppress(TimeoutError):  # the cluster is unreachable
                 async with asyncio.timeout(FLUSH_TIMEOUT_S):
                     await self._flush_cancels()
-        finally:  # also after Ctrl-C: every future must end
+        finally:  # every future must complete, even after Ctrl-C
             self._fail_all(_closed_error)
             stopped = self._stop()
             self.notifier.close()
@@ -242,11 +240,11 @@ class CallDriver:
     # --- futures as arguments -----------------------------------------------------------------------------------------
 
     def _await_arguments(self, call: Call) -> None:
-        """Send a call when the futures among its arguments have ended."""
+        """Send a call once its future arguments are done."""
         loop = asyncio.get_running_loop()
 
         def on_done(_: concurrent.futures.Future[Any]) -> None:
-            with contextlib.suppress(RuntimeError):  # if the loop is closed, all calls have failed already
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so all calls have already failed
                 loop.call_soon_threadsafe(self._await_arguments, call)
 
         pending = next((future for future in call.arguments if not future.done()), None)
@@ -256,16 +254,13 @@ class CallDriver:
             futures.add_inline_callback(pending, on_done)
 
     def _bind_arguments(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
-        """Replace the futures among a call's arguments by their results, and send the call.
-
-        If one of these futures has failed, the call fails with the same error.
-        """
+        """Substitute results for a call's future arguments and send it, or propagate an argument's failure."""
         try:
             call.pickled = call.pickled.with_values([future.result() for future in call.arguments])
             call.arguments = ()
         except concurrent.futures.CancelledError:
             call.future.cancel()
-        except BaseException as error:  # a call can raise anything, also SystemExit
+        except BaseException as error:  # a call can raise anything, including SystemExit
             with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
                 call.future.set_exception(error)
         self._enqueue(call, loop)
@@ -273,7 +268,7 @@ class CallDriver:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self) -> None:
-        """See `connection.Observer`. Also call this after every event that can allow the core to send something."""
+        """Send whatever the core has ready. Call this after any event that may unblock it."""
         while self._stream.is_writable and (actions := self._core.send(self._now_s())):
             self._execute(actions)
         if self._core.is_idle:
@@ -292,28 +287,28 @@ class CallDriver:
         task.add_done_callback(self._tasks.discard)
 
     async def _upload(self, calls: Sequence[Call]) -> None:
-        """Store the blobs of these calls before they are sent. All of them read the same blobs."""
+        """Upload the input blobs that these calls share."""
         first = calls[0]
         blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
         try:
             await self._retry(partial(self.blobs.store, blobs))
-        except Exception as error:  # of any type: otherwise the future would never end
+        except Exception as error:  # any error must reach the futures, or they would hang
             for call in calls:
                 self._core.remove(call)
                 self._completer.fail(call.future, error)
         else:
             for call in calls:
                 self._core.on_uploaded(call)
-        # Other calls that read the same blobs continue in this turn of the event loop. Send all of them together.
+        # Other calls waiting for these blobs resume in this loop iteration. Defer sending to batch them.
         asyncio.get_running_loop().call_soon(self.send)
 
     async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request until the cluster answers.
+        """Retry an operation while the cluster is unavailable.
 
         Raises:
-            ClusterLost: no node has answered for `unreachable_timeout_s` seconds; all futures have failed.
-            DiskFull: the disks of too many nodes are full.
-            RaftdError: a node has refused the request, and would refuse a repetition too.
+            ClusterLost: the unreachable timeout expired, and all futures have failed.
+            DiskFull: too many nodes are out of disk space.
+            RaftdError: the operation failed permanently.
         """
         since_s = self._now_s()
 
@@ -331,14 +326,14 @@ class CallDriver:
     def _now_s(self) -> float:
         return asyncio.get_running_loop().time()
 
-    # --- cancelling ---------------------------------------------------------------------------------------------------
+    # --- cancellation -------------------------------------------------------------------------------------------------
 
     def on_cancelled(self, future: Future[Any]) -> None:
-        """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
+        """See `FutureOwner`."""
         self.call_soon(partial(self._cancel, future))
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """Run a callback of a future that has ended, but never on the event loop."""
+        """See `FutureOwner`."""
         self._completer.run_callback(fn, future)
 
     def _cancel(self, future: Future[Any]) -> None:
@@ -347,7 +342,7 @@ class CallDriver:
         self.send()
 
     def queue_cancel(self, ident: str) -> None:
-        """Cancel a task or job, at the latest in `close`. Call this on the event loop."""
+        """Cancel a task or job in the background; `close` flushes the queue. Call this on the event loop."""
         self._to_cancel.append(ident)
         if self._cancel_task is None:
             self._cancel_task = asyncio.create_task(self._send_cancels())
@@ -357,26 +352,26 @@ class CallDriver:
             while self._to_cancel:
                 request = pb.CancelRequest(ids=self._to_cancel[:CANCEL_BATCH_SIZE])
                 del self._to_cancel[:CANCEL_BATCH_SIZE]
-                with contextlib.suppress(errors.ClusterLost):  # every future has failed already
+                with contextlib.suppress(errors.ClusterLost):  # all futures have already failed
                     await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
         finally:
             if self._cancel_task is asyncio.current_task():
                 self._cancel_task = None
 
-    # --- connection.Observer -------------------------------------------------------------------------------
+    # --- stream events ------------------------------------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
-        """See `connection.Observer`."""
+        """See `StreamObserver`."""
         return self._core.is_idle
 
     def on_connected(self) -> None:
-        """See `connection.Observer`."""
+        """See `StreamObserver`."""
         self._core.on_connected()
         self.send()
 
     def on_response(self, response: pb.RunResponse) -> bool:
-        """See `connection.Observer`."""
+        """See `StreamObserver`."""
         actions = self._core.on_response(response, self._now_s())
         made_progress = bool(response.ended or response.replies or response.answers) and not any(
             isinstance(action, call_core.Reconnect) for action in actions
@@ -388,23 +383,23 @@ class CallDriver:
         return made_progress
 
     def on_disconnected(self) -> None:
-        """See `connection.Observer`."""
+        """See `StreamObserver`."""
         self._core.on_disconnected()
 
     def on_contact(self) -> None:
-        """Store the time at which a node has answered, for `on_unavailable`."""
+        """Restart the unreachable timeout."""
         self._last_contact_s = self._now_s()
 
     def on_unavailable(self, error: errors.Unavailable) -> None:
-        """Fail all futures if no node has answered for `unreachable_timeout_s` seconds."""
+        """Record the error, and fail all futures if the unreachable timeout has expired."""
         self._core.last_error = select_error(self._core.last_error, error)
         if self._now_s() - self._last_contact_s >= self._unreachable_timeout_s:
             self._declare_lost(error)
 
     def on_fatal_error(self, error: errors.RaftdError) -> None:
-        """Fail all futures, because the cluster refuses to serve this client, for example because of a wrong token."""
+        """Fail all futures after a permanent error, such as an invalid token."""
         self._fail_all(lambda _: error)
-        self._stop()  # calls whose futures have failed must not be sent later
+        self._stop()  # failed calls must not be sent later
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -413,20 +408,20 @@ class CallDriver:
             futures.mark_running(action.call.future)
         else:
             self.check_python_version(action.call.future.task_id or "", action.call.template)
-        # If this program runs in a task, tell its node that the task waits for a call. The node can then run another
-        # task, for example the call itself. So tell it only now, when the cluster has accepted the call. Earlier, the
-        # node might have started an unrelated task. Short calls need no notice: they end before they are reported.
+        # Inside a task, notify the node that the task is blocked, so that it can run another one, possibly this call.
+        # Notifying before the call is accepted could start an unrelated task instead. Short calls finish without being
+        # reported, and need no notification.
         self.notifier.begin_calls()
 
     def check_python_version(self, task_id: str, template: pb.Submission) -> None:
-        """Print a note if no node has the Python for an accepted call. Ask once for each set of required labels."""
+        """Warn if no node has the Python version for an accepted call. Checks once per set of required labels."""
         labels = frozenset(template.require.items() if template.require else ())
         if labels not in self._checked_labels:
             self._checked_labels.add(labels)
             self._spawn(self._warn_python_mismatch(pb.ExplainRequest(task_id=task_id)))
 
     async def _warn_python_mismatch(self, request: pb.ExplainRequest) -> None:
-        with contextlib.suppress(errors.RaftdError):  # the call does not depend on the note
+        with contextlib.suppress(errors.RaftdError):  # best effort
             response = await self._sender.call(lambda s: s.scheduler.Explain, request)
             if WAITS_FOR_PYTHON in response.summary:
                 log.warning("note: %s; try: start such a worker, or use their version", response.summary)
@@ -439,7 +434,7 @@ class CallDriver:
             self._completer.fail(op.future, outcome)
 
     def _finish_call(self, action: call_core.FinishCall) -> None:
-        """Set the result of a call. If the result was stored as a blob, fetch the blob first."""
+        """Complete a call's future, first fetching the result if it is a blob."""
         self._on_finished(action.call, action.end)
         if action.call.stage is Stage.FETCHING:
             self._spawn(self._fetch(action.call, action.end))
@@ -449,8 +444,8 @@ class CallDriver:
     def complete(self, future: Future[Any], end: pb.TaskEnd, data: bytes) -> None:
         """Complete a future with a pickled result or exception. Call this on the event loop."""
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
-            # Unpickle results of built-in types here, which is quick. `load_plain` fails for all others. Unpickling
-            # them can run the user's code, so `futures.set_outcome` does it on the callback thread.
+            # Fast path for built-in types. `load_plain` rejects anything that could run user code, which falls through
+            # to the callback thread.
             with contextlib.suppress(Exception):
                 self._completer.succeed(future, pickling.load_plain(data))
                 return
@@ -463,7 +458,7 @@ class CallDriver:
     async def _fetch(self, call: Call, end: pb.TaskEnd) -> None:
         try:
             data = await self._retry(partial(self.blobs.fetch, end.blob.digest, end.blob.size_bytes))
-        except Exception as error:  # of any type: otherwise the future would never end
+        except Exception as error:  # any error must reach the future, or it would hang
             self._completer.fail(call.future, error)
         else:
             self.complete(call.future, end, data)
@@ -481,11 +476,11 @@ class CallDriver:
         if self.on_lost is not None:
             self.on_lost(error)
         self._fail_all(lambda call: error)
-        self._stop()  # the next call starts again with a new connection and the full timeout
+        self._stop()  # the next call reconnects with a fresh timeout
         return error
 
     def _stop(self) -> list[asyncio.Task[Any]]:
-        """Cancel the asyncio tasks that send and receive calls, except the current one. Return them."""
+        """Cancel and return all background tasks except the current one."""
         tasks = (self._cancel_task, *self._tasks)
         self._cancel_task = None
         stopped = [
@@ -498,7 +493,7 @@ class CallDriver:
         return [*stopped, *self._stream.stop()]
 
     async def _flush_cancels(self) -> None:
-        """Wait until the cluster has cancelled all calls that were cancelled in this process."""
+        """Wait until the cluster has acknowledged all local cancellations."""
         while any(call.future.cancelled() for call in self._core.calls):
             self._changed.clear()
             await self._changed.wait()

@@ -1,7 +1,6 @@
-"""`Future` is the result of a function call on the cluster. This module also completes futures and waits for them.
+"""Futures for remote function calls, and helpers to complete and wait for them.
 
-`Future` is a subclass of ``concurrent.futures.Future``, so ``concurrent.futures.wait`` and ``as_completed`` accept it.
-It can also be awaited.
+`Future` subclasses ``concurrent.futures.Future``, so it works with ``wait`` and ``as_completed``. It is also awaitable.
 """
 
 # ruff: noqa: SLF001  # the functions here would be methods of `Future` if that class were not public
@@ -31,33 +30,35 @@ add_inline_callback = concurrent.futures.Future.add_done_callback
 
 
 class FutureOwner(Protocol):
-    """What a future needs from the client that has created it."""
+    """The interface through which a future reaches its client."""
 
     def on_cancelled(self, future: Future[Any]) -> None:
-        """Cancel the task of a future that was cancelled in this process. Safe to call from any thread."""
+        """Cancel the task behind a locally cancelled future. Thread-safe."""
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """Run a callback of a future that has ended."""
+        """Run a done callback without blocking the event loop."""
 
 
 class Future(concurrent.futures.Future[T]):
-    """The result of a function call that runs, or will run, on the cluster.
+    """The eventual result of a function call on the cluster.
+
+    Example::
 
         future = client.call(divmod, 17, 5)
         quotient, remainder = future.result(timeout=60)
 
-    ``result()`` returns what the function returned or raises what it raised, with the traceback on the cluster as
-    ``__cause__``. In a coroutine, ``await`` the future instead. ``cancel()`` works until the call has started;
-    ``client.cancel(future)`` also stops one that runs.
+    ``result()`` returns the function's value or raises its exception, with the remote traceback as ``__cause__``. In a
+    coroutine, ``await`` the future instead. ``cancel()`` works until the call starts; ``client.cancel(future)`` also
+    stops a running call.
 
     Attributes:
-        task_id: the task that runs the call; None until the cluster has accepted it.
+        task_id: the call's task id, or None until the cluster accepts it.
     """
 
     def __init__(self, owner: FutureOwner | None = None) -> None:
         super().__init__()
         self.task_id: str | None = None
-        self._cancel_was_notified = False  # whether `concurrent.futures.wait` was told about the cancellation
+        self._cancel_was_notified = False  # whether `concurrent.futures.wait` has been notified
         self._owner = owner
         self._loop_thread = 0
 
@@ -72,7 +73,7 @@ class Future(concurrent.futures.Future[T]):
         )
 
     def cancel(self) -> bool:
-        """Cancel the call unless it has started. Returns whether it is cancelled."""
+        """Cancel the call unless it has started. Return whether it is cancelled."""
         if not super().cancel():
             return False
         if self._owner is not None and not self._cancel_was_notified:
@@ -80,7 +81,7 @@ class Future(concurrent.futures.Future[T]):
         return True
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
-        """Call ``fn(future)`` when the call has ended; at once if it has ended already."""
+        """Call ``fn(future)`` when the future is done, or immediately if it already is."""
         if self._owner is not None:
             fn = partial(self._owner.run_callback, fn)
         super().add_done_callback(fn)
@@ -91,14 +92,13 @@ class Future(concurrent.futures.Future[T]):
     async def _wait_async(self) -> T:
         """Wait for the result on the running event loop.
 
-        Do not use ``asyncio.wrap_future`` here: an asyncio future cannot contain a StopIteration. If the function
-        raised one, the wait would never end.
+        ``asyncio.wrap_future`` would hang if the function raised StopIteration, which asyncio futures cannot hold.
         """
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
 
         def wake(_: concurrent.futures.Future[T]) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 loop.call_soon_threadsafe(_wake, waiter)
 
         add_inline_callback(self, wake)
@@ -112,32 +112,29 @@ class Future(concurrent.futures.Future[T]):
         return super().result()
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait for the call, and return what it returned.
+        """Wait for the call and return its result.
 
         Args:
-            timeout: how long to wait, in seconds; None waits forever.
+            timeout: seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: the call has not ended in time; it continues.
-            concurrent.futures.CancelledError: it was cancelled.
-            TaskFailed: the call timed out, or its process died too often.
-            ResultUnreadable, ClusterLost, ClientClosed: this process cannot get the result.
+            TimeoutError: the wait timed out. The call continues.
+            concurrent.futures.CancelledError: the call was cancelled.
+            TaskFailed: the call timed out, or its process crashed repeatedly.
+            ResultUnreadable, ClusterLost, ClientClosed: the result cannot be retrieved.
             Exception: whatever the function raised.
         """
         self._check_deadlock()
         return super().result(timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Wait for the call, and return the exception that the function raised; None if it succeeded.
-
-        `timeout` and the raised errors are as for `result`.
-        """
+        """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
         self._check_deadlock()
         return super().exception(timeout)
 
     @property
     def error(self) -> BaseException | None:
-        """The exception of a call that has failed; otherwise None. Unlike `exception`, this never waits or raises."""
+        """The exception if the call has failed, or None. Unlike `exception`, this never blocks or raises."""
         return self._exception
 
     def _check_deadlock(self) -> None:
@@ -150,7 +147,7 @@ class Future(concurrent.futures.Future[T]):
 def extract_futures(
     args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any], list[concurrent.futures.Future[Any]]]:
-    """Replace each future among the arguments by a `pickling.FutureValue`. Return the new arguments and the futures."""
+    """Replace future arguments with `pickling.FutureValue` placeholders. Return the new arguments and the futures."""
     futures: list[concurrent.futures.Future[Any]] = []
 
     def substitute(argument: Any) -> Any:
@@ -170,17 +167,13 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 async def iter_completed(
     futures: Iterable[Future[T]], timeout_s: float | None = None
 ) -> AsyncGenerator[Future[T], None]:
-    """Yield each future when it has ended.
-
-    Raises:
-        WaitTimedOut: not all have ended within `timeout_s` seconds; they continue.
-    """
+    """Yield futures as they complete. Raises WaitTimedOut after `timeout_s` seconds."""
     loop = asyncio.get_running_loop()
     done: deque[Future[T]] = deque()
     wakeup = asyncio.Event()
     pending = set(futures)
     count = len(pending)
-    wakeup_pending = False  # whether the event loop is going to run `wake`
+    wakeup_pending = False  # whether `wake` is scheduled
 
     def wake() -> None:
         nonlocal wakeup_pending
@@ -193,7 +186,7 @@ async def iter_completed(
         done.append(future)
         if not wakeup_pending:
             wakeup_pending = True
-            with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits there
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 loop.call_soon_threadsafe(wake)
 
     for future in pending:
@@ -217,10 +210,7 @@ async def iter_completed(
 async def wait_all(
     futures: Sequence[Future[Any]], *, return_exceptions: bool, timeout_s: float | None
 ) -> Sequence[Future[Any]]:
-    """Wait until all futures have ended, and return them.
-
-    If one fails and `return_exceptions` is False, return only that one, at once.
-    """
+    """Wait for all futures and return them. Without `return_exceptions`, return early with just the first failure."""
     async with contextlib.aclosing(iter_completed(futures, timeout_s)) as done:
         async for future in done:
             if not return_exceptions and (future.cancelled() or future.exception() is not None):
@@ -229,10 +219,7 @@ async def wait_all(
 
 
 def collect_results(futures: Sequence[Future[Any]], *, return_exceptions: bool) -> list[Any]:
-    """Return the results of ended futures.
-
-    If a call has failed, raise its exception. With `return_exceptions`, return the exception instead of a result.
-    """
+    """Return the results of done futures. Exceptions are raised unless `return_exceptions` is set."""
     return [_outcome(future) if return_exceptions else future.result() for future in futures]
 
 
@@ -247,57 +234,53 @@ log = logging.getLogger(__name__)
 
 
 class Completer:
-    """Completes futures, and runs their callbacks on a separate thread, the callback thread.
+    """Completes futures, and keeps user code off the event loop.
 
-    So callbacks cannot block the event loop. Objects of the user's classes are unpickled on the callback thread too,
-    because this can run any code. Only the event loop may call `succeed`, `fail` and `run`.
+    Done callbacks and the unpickling of user classes run on a dedicated callback thread. Only the event loop may call
+    `succeed`, `fail` and `run`.
     """
 
     def __init__(self) -> None:
         self._work_queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        # The id of the thread that is completing a future now; 0 means none. See `run_callback`.
+        # The id of the thread inside `succeed` or `fail`, or 0. See `run_callback`.
         self._completing_thread = 0
 
     def succeed(self, future: Future[Any], value: object) -> None:
-        """Set the result of a future that has not ended yet. Its callbacks run on the callback thread."""
+        """Set a future's result unless it is done. Its callbacks run on the callback thread."""
         self._completing_thread = threading.get_ident()
         with contextlib.suppress(concurrent.futures.InvalidStateError):
             future.set_result(value)
         self._completing_thread = 0
 
     def fail(self, future: Future[Any], error: BaseException) -> None:
-        """Set the error of a future that has not ended yet. Its callbacks run on the callback thread."""
+        """Set a future's exception unless it is done. Its callbacks run on the callback thread."""
         self._completing_thread = threading.get_ident()
         with contextlib.suppress(concurrent.futures.InvalidStateError):
             future.set_exception(error)
         self._completing_thread = 0
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """Run a callback of a future that has ended.
-
-        If `succeed` or `fail` is completing the future, the current thread may be the client's event loop, which a
-        callback must not block. Then run the callback on the callback thread. Otherwise, run it on the current thread.
-        """
+        """Run a done callback inline, or on the callback thread if `succeed` or `fail` triggered it."""
         if threading.get_ident() == self._completing_thread:
             self.run(partial(fn, future))
         else:
             fn(future)
 
     def run(self, work: Callable[[], object]) -> None:
-        """Run a function on the callback thread, after all functions that were passed to `run` earlier."""
+        """Queue a function for the callback thread, in FIFO order."""
         if self._thread is None:
-            # A daemon: a callback that hangs must not keep the process alive.
+            # A daemon thread, so that a hung callback cannot keep the process alive.
             self._thread = threading.Thread(target=self._run, name="raftctl-futures", daemon=True)
             self._thread.start()
         self._work_queue.put(work)
 
     def close(self) -> None:
-        """End the callback thread after it has run all functions that were passed to `run`."""
+        """Stop the callback thread once its queue is drained."""
         self._work_queue.put(None)
 
     def join(self, timeout_s: float | None) -> None:
-        """Wait until the callback thread has ended, at most `timeout_s` seconds."""
+        """Wait up to `timeout_s` seconds for the callback thread to exit."""
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
@@ -305,9 +288,9 @@ class Completer:
         while (work := self._work_queue.get()) is not None:
             try:
                 work()
-            except BaseException:  # also SystemExit: this thread must continue for the other futures
+            except BaseException:  # including SystemExit: other futures still need this thread
                 log.exception("a callback of a future failed")
-            del work  # `step` contains a result: free its memory before waiting for the next step
+            del work  # release its result before blocking on the queue
 
 
 def bind_to_thread(future: Future[Any]) -> None:
@@ -316,37 +299,32 @@ def bind_to_thread(future: Future[Any]) -> None:
 
 
 def mark_running(future: Future[Any]) -> None:
-    """Mark a future as running, unless it has ended.
+    """Mark a future as running unless it is done.
 
-    Call this function and `notify_cancelled` on the same thread: they use `_cancel_was_notified` without a lock.
+    Must run on the same thread as `notify_cancelled`, because they share `_cancel_was_notified` without a lock.
     """
     if not future.running() and not future.done() and not future.set_running_or_notify_cancel():
-        future._cancel_was_notified = True  # `set_running_or_notify_cancel` has notified the callers
+        future._cancel_was_notified = True
 
 
 def notify_cancelled(future: Future[Any]) -> None:
-    """Notify the callers that wait for a cancelled future. Do nothing if they were notified before."""
+    """Wake a cancelled future's waiters. Idempotent."""
     if future.cancelled() and not future._cancel_was_notified:
         future._cancel_was_notified = True
         future.set_running_or_notify_cancel()
 
 
 def set_outcome(future: Future[Any], task: pb.TaskEnd, data: bytes) -> None:
-    """Complete a future with the result or the error of its task. Do nothing if the future has already ended.
+    """Complete a future from its task's outcome and pickled result (`data`, possibly empty), unless it is done.
 
-    This may execute the user's code: callbacks, and classes whose objects are in `data`.
-
-    Args:
-        data: the content of the task's result; empty if there is none.
+    This may run user code, through callbacks and unpickling.
     """
     if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
             call_warnings.issue(data)
-        except (
-            Exception
-        ) as warning:  # a filter has the action "error", or the user's ``showwarning`` has failed
+        except Exception as warning:  # an "error" filter, or a failing ``showwarning``
             future.set_exception(warning)
             return
         try:
@@ -367,9 +345,7 @@ def _decode_error(task: pb.TaskEnd, data: bytes) -> BaseException:
     if data:
         error = pickling.load_error(task.task_id, data)
         _, marker, nodes = task.reason.partition(MISSING_ON)
-        if marker and marker not in str(
-            error
-        ):  # the error of a call that the function has made has it already
+        if marker and marker not in str(error):  # an error from a nested call already has it
             error.args = (f"{error}{marker}{nodes}",)
             if isinstance(error, ImportError):
                 error.msg = error.args[0]

@@ -1,4 +1,4 @@
-"""Ends the processes of an executor at its ``shutdown``."""
+"""Shutdown of an executor's remote interpreters."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from raftd.pb import scheduler_pb2 as pb
 
 
 async def end_interpreters(sender: Sender, program: str) -> None:
-    """Let the interpreters of a program exit. Raise WaitTimedOut if this takes longer than ``stop_grace_ms``."""
+    """Stop a program's interpreters gracefully. Raises WaitTimedOut if that exceeds ``stop_grace_ms``."""
     request = pb.EndInterpretersRequest(program=program)
     now_s = asyncio.get_running_loop().time
     send_times_s: list[float] = []
@@ -21,7 +21,7 @@ async def end_interpreters(sender: Sender, program: str) -> None:
         response = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
         if (
             now_s() >= send_times_s[-1] + response.grace_ms / 1000
-        ):  # also if none is left: they may have been killed
+        ):  # even if none remain: they may have been killed
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
                 "let their threads end, or raise the setting stop_grace_ms of the nodes",

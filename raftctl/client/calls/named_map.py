@@ -1,7 +1,7 @@
-"""A ``map`` with a name is one array. This module submits it, finds it again, and completes its futures.
+"""Named maps: ``map`` calls that are submitted as one job array, so that a client can reattach to them later.
 
-All tasks of a map have a file whose name is `MAP_INPUT`, a random id, and the number of calls. Retries keep their files
-and indexes. So the newest task with this *mark* and the index i has the result of call i, in whichever job it is.
+Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id and the call count. Retries keep their
+files and indexes, so the result of call i is in the newest task with that marker and index i, regardless of its job.
 """
 
 from __future__ import annotations
@@ -33,16 +33,15 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
 
-log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 
 class MapRegistry:
-    """The named maps of one client, and what they need of it.
+    """A client's named maps and the components that they share.
 
     Attributes:
-        tasks: `AsyncClient.tasks`.
-        note: records what the word ``last`` means.
-        following: the maps whose futures have not all ended.
+        on_accepted: called when the cluster accepts a map.
+        runners: the background task for each unfinished map.
     """
 
     def __init__(
@@ -84,7 +83,7 @@ class MapRegistry:
         return named_map.futures
 
     async def close(self) -> None:
-        """Fail all futures that have not ended. Their tasks continue."""
+        """Fail all pending futures. Their tasks continue."""
         self.is_closed = True
         for named_map, runner in self.runners.items():
             named_map.close()
@@ -94,36 +93,36 @@ class MapRegistry:
 
 
 class NamedMap:
-    """The futures of one named map. The private methods run on the client's event loop."""
+    """Submits or resumes one named map and completes its futures. Private methods run on the client's event loop."""
 
     def __init__(self, maps: MapRegistry, name: str, count: int) -> None:
         self._maps = maps
         self._driver = maps.driver
         self._name = name
-        self._pending = {index: Future[Any](self) for index in range(count)}  # their tasks have not ended
+        self._pending = {index: Future[Any](self) for index in range(count)}  # by array index
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
         self._accepted = concurrent.futures.Future[None]()
         self._message = pb.Submission()
-        self._blobs: dict[str, bytes] = {}  # until the cluster has accepted the message
+        self._blobs: dict[str, bytes] = {}  # released once the job is accepted
         self._job_id = ""  # the newest job
-        self._first_number = 0  # of the first task in this job
-        # Older tasks that have not succeeded. A large job creates its tasks bit by bit, so it may still retry them.
+        self._first_number = 0  # that job's first task number
+        # Unsuccessful tasks from older jobs. A large job creates its tasks lazily, so it may still retry them.
         self._earlier_failures: dict[int, Task] = {}
         self._seen: set[int] = set()
-        self._deferred_cancels: set[int] = set()  # cancelled calls whose tasks may not have been created yet
+        self._deferred_cancels: set[int] = set()  # indexes whose tasks may not exist yet
         self._is_cancelled = False
         self._has_warned = False
         self.refs: object = None  # see `Call`
 
     @property
     def futures(self) -> list[Future[Any]]:
-        """The futures whose tasks have not ended, in order."""
+        """The futures of unfinished tasks, in index order."""
         return list(self._pending.values())
 
     def prepare(self, template: pb.Submission, env: PackedEnv, rows: MapInput) -> None:
-        """Create the submission."""
+        """Build the job array submission."""
         message, count = self._message, len(self._pending)
         message.CopyFrom(template)
         message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
@@ -134,7 +133,7 @@ class NamedMap:
         self._blobs = {**env.blobs, **blobs}
 
     def submit(self, timeout_s: float | None = None) -> None:
-        """Submit the job. Outside of the client's event loop, wait until it is accepted, and raise a refusal."""
+        """Submit the job. Unless called on the event loop, block until it is accepted, and raise if it is rejected."""
         self._maps.fork_guard.check()
         if self._driver.adopt(self.futures):
             self._start(self._submit)
@@ -148,12 +147,12 @@ class NamedMap:
                         f"the client was closed while submitting the map {self._name}", "raftctl job list"
                     )
                 self._accepted.result(timeout_s)
-            except BaseException:  # also Ctrl-C: the caller gets no futures
+            except BaseException:  # including Ctrl-C: the caller never receives the futures
                 self.cancel()
                 raise
 
     def resume(self, tasks: list[Task]) -> None:
-        """Follow the tasks of an earlier map, which are in ascending order. Call this on the event loop."""
+        """Reattach to an existing map, given its tasks in id order. Call this on the event loop."""
         self._maps.fork_guard.check()
         self._driver.adopt(self.futures)
         for task in tasks:
@@ -163,26 +162,26 @@ class NamedMap:
         self._start(partial(self._resume, tasks))
 
     def cancel(self) -> None:
-        """Cancel the job, also its running calls, unless all have ended. Safe to call from any thread."""
+        """Cancel the job, including running calls, unless it has finished. Thread-safe."""
         if unfinished := self.futures:
             self._is_cancelled = True
             self._driver.call_soon(self._cancel_job)
         for future in unfinished:
             if not future.cancel():
-                with contextlib.suppress(concurrent.futures.InvalidStateError):  # it has just ended
+                with contextlib.suppress(concurrent.futures.InvalidStateError):  # it just finished
                     future.set_exception(errors.TaskCancelled(f"the map {self._name} was cancelled"))
 
     def close(self) -> None:
-        """Fail the futures, because the client is closed."""
+        """Fail the pending futures with `ClientClosed`."""
         hint = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
         self._fail(errors.ClientClosed(f"the client was closed before the map {self._name} ended", hint))
 
     def on_cancelled(self, future: Future[Any]) -> None:
-        """See `futures.Owner`."""
+        """See `FutureOwner`."""
         self._driver.call_soon(partial(self._cancel_call, future))
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """See `futures.Owner`."""
+        """See `FutureOwner`."""
         self._driver.run_callback(fn, future)
 
     def _cancel_call(self, future: Future[Any]) -> None:
@@ -197,7 +196,7 @@ class NamedMap:
         self._cancel_job()
 
     def _cancel_job(self) -> None:
-        """Cancel the job if none of its remaining calls is wanted. Only this reaches tasks that have no record yet."""
+        """Cancel the job if all remaining calls are cancelled. This is the only way to reach tasks not yet created."""
         if self._job_id and (self._is_cancelled or (self._deferred_cancels and not self._pending)):
             self._driver.queue_cancel(self._job_id)
 
@@ -215,14 +214,14 @@ class NamedMap:
                 self._cancel_job()
                 for index in list(self._pending):
                     self._finish(index, self._earlier_failures.get(index))
-        except ExceptionGroup as group:  # errors of any type: otherwise the futures would never end
+        except ExceptionGroup as group:  # any error must reach the futures, or they would hang
             self._fail(group.exceptions[0])
 
     def _fail(self, error: BaseException) -> None:
         unfinished = [future for future in (*self._pending.values(), *self._fetching) if not future.done()]
         self._pending = {
             index: future for index, future in self._pending.items() if future.cancelled()
-        }  # for `_cancel_call`
+        }  # `_cancel_call` still needs these
         for future in unfinished:
             self._driver.fail(future, error)
         if not self._accepted.done():
@@ -252,7 +251,7 @@ class NamedMap:
         try:
             return wire.unwrap_reply(response.replies[0])
         except errors.QueueFull:
-            message.request_id = ""  # it could be too old when the queue has room
+            message.request_id = ""  # it could expire before the queue drains
             raise
 
     async def _resume(self, tasks: list[Task]) -> None:
@@ -266,7 +265,7 @@ class NamedMap:
             await asyncio.wait([self._group.create_task(self._watch(scope)) for scope in filters])
 
     async def _watch(self, scope: WatchFilter) -> None:
-        """Complete the futures of these tasks. Return when all have ended, or no future is left."""
+        """Complete futures as their tasks finish, until no task in scope or no future remains."""
         while self._pending:
             unfinished, index = await retry(partial(self._sync, scope), self._should_retry)
             if not unfinished:
@@ -281,9 +280,9 @@ class NamedMap:
                         break
 
     async def _sync(self, scope: WatchFilter) -> tuple[set[str], int]:
-        """Take these tasks as they are now. Return those that have not ended, and the log index of the first answer."""
+        """Read and apply the tasks' current state. Return the unfinished ids and the first page's log index."""
         unfinished, index = set(), 0
-        with contextlib.suppress(errors.JobNotFound):  # all records were deleted, which `_finish` reports
+        with contextlib.suppress(errors.JobNotFound):  # all tasks were evicted, which `_finish` reports
             async for task in self._maps.list_tasks(
                 pb.ListRequest(job_id=scope.job_id, task_ids=scope.task_ids)
             ):
@@ -344,7 +343,7 @@ class NamedMap:
         return True
 
     def _warn(self, reason: str | None) -> None:
-        """Say once why the map waits. None means that the cluster has answered again."""
+        """Log one warning per outage. A reason of None marks the recovery."""
         if reason is not None and not self._has_warned:
             state = f"its job {self._job_id} goes on" if self._job_id else "it is not accepted yet"
             log.warning("the map %s waits for the cluster, and %s: %s", self._name, state, reason)

@@ -1,14 +1,13 @@
-"""`TaskProgress`: one line that shows how many tasks have ended, redrawn in place on a terminal.
+"""A single-line progress bar, shared by the CLI and the SDK.
 
     j1 ━━━━━━━╸──── 12/20, 3 running, 0 failed, 40 s left
 
-Both the commands and the SDK use this line, so it depends on neither of them. `CallProgress` is the same for calls of
-Python functions. Draw the line with rich::
+`TaskProgress` is a rich renderable, and `CallProgress` updates one from futures::
 
     with rich.live.Live(progress, transient=True):
         ...  # call progress.update()
 
-rich is imported only when the line is drawn. The import is slow, and most programs that use the SDK do not need it.
+rich is imported lazily, because it is slow to load and most SDK users do not need it.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ BAR_WIDTH = 20
 
 
 def render_bar(fraction: float, width: int, colour: str = "cyan") -> Text:
-    """Return a bar that is `width` columns long. Its empty part is a thinner line, also visible without colours."""
+    """Render a bar `width` columns wide. The unfilled part is thinner, so that it is legible without colour."""
     from rich.text import Text
 
     halves = round(min(max(fraction, 0.0), 1.0) * width * 2)
@@ -44,7 +43,7 @@ def render_bar(fraction: float, width: int, colour: str = "cyan") -> Text:
 
 
 def format_rough_duration(seconds: float) -> str:
-    """Return a duration, rounded to one unit: ``40 s``, ``3 min``, ``2 h``."""
+    """Format a duration rounded to a single unit: ``40 s``, ``3 min``, ``2 h``."""
     if seconds < 60:
         return f"{max(round(seconds), 1)} s"
     minutes = round(seconds / 60)
@@ -52,37 +51,37 @@ def format_rough_duration(seconds: float) -> str:
 
 
 class TaskProgress:
-    """The progress of a group of tasks, as a renderable of rich.
+    """A rich renderable that shows the progress of a group of tasks.
 
     Args:
-        name: what is shown before the bar, for example the id of a job.
-        total: how many tasks there are.
-        now_s: returns a time in seconds that never goes back.
+        name: the label, such as a job id.
+        total: the number of tasks.
+        now_s: a monotonic clock, in seconds.
     """
 
     def __init__(self, name: str, total: int, now_s: Callable[[], float] = time.monotonic) -> None:
-        self.is_disconnected = False  # whether this program no longer learns how the other tasks end
+        self.is_disconnected = False  # the remaining outcomes will not be reported
         self._name = name
         self._total = total
         self._now_s = now_s
         self._finished = self._running = self._failed = 0
         self._paused = False
-        # The time of the first update, and how many tasks had ended by then.
+        # The time and finished count from which the rate is measured.
         self._baseline: tuple[float, int] | None = None
-        self._last_finish_s = 0.0  # when the number of ended tasks changed last
+        self._last_finish_s = 0.0
 
     def update(self, *, finished: int, running: int, failed: int, paused: bool = False) -> None:
-        """Set how many tasks have finished in any way, how many run now, and how many have failed."""
+        """Update the counts. `finished` includes failed and cancelled tasks."""
         now_s = self._now_s()
         self._paused = paused
-        if self._baseline is None or paused:  # the time of a pause says nothing about the speed
+        if self._baseline is None or paused:  # exclude pauses from the rate
             self._baseline = now_s, finished
         if finished != self._finished:
             self._last_finish_s = now_s
         self._finished, self._running, self._failed = finished, running, failed
 
     def _eta_s(self) -> float | None:
-        """Return the time until the last task ends, if the next tasks end as fast as those before; None if unknown."""
+        """Estimate the remaining time from the average rate so far. Return None if there is no rate yet."""
         if self._baseline is None or self._finished <= self._baseline[1]:
             return None
         started_s, initial_count = self._baseline
@@ -109,17 +108,17 @@ class TaskProgress:
 
 T = TypeVar("T")
 
-REFRESH_HZ = 4  # per second
+REFRESH_HZ = 4
 
 
 class CallProgress:
-    """Counts how many of the given futures have ended. Does not keep their results in memory."""
+    """Tracks the progress of futures without keeping their results alive."""
 
     def __init__(self, futures: Sequence[Future[Any]]) -> None:
         self._total = len(futures)
         self._futures = weakref.WeakSet(futures)
-        self._failed: list[None] = []  # one None for each failed call: unlike +=, append is thread-safe
-        self._lost: list[None] = []  # the same for calls whose end is unknown
+        self._failed: list[None] = []  # used as a counter: unlike +=, append is thread-safe
+        self._lost: list[None] = []  # likewise, for calls with an unknown outcome
         self._line = TaskProgress(pluralize(self._total, "call"), self._total)
         for future in futures:
             add_inline_callback(future, self._on_done)
@@ -133,7 +132,7 @@ class CallProgress:
             self._failed.append(None)
 
     def refresh(self) -> TaskProgress:
-        """Return the line with the present counts."""
+        """Update and return the progress bar."""
         pending = [future for future in self._futures if not future.done()]
         running = sum(future.running() for future in pending)
         self._line.update(
@@ -144,7 +143,7 @@ class CallProgress:
 
 @contextlib.contextmanager
 def show_progress(progress: CallProgress) -> Iterator[None]:
-    """Show the progress of calls while the block runs, if stdout is a terminal or a notebook."""
+    """Display a progress bar during the block, in a terminal or notebook."""
     if (display := _notebook_display()) is not None:
         with _show_in_notebook(progress, display):
             yield
@@ -154,13 +153,13 @@ def show_progress(progress: CallProgress) -> Iterator[None]:
 
     live = Live(get_renderable=progress.refresh, refresh_per_second=REFRESH_HZ, transient=True)
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(LiveError):  # the program already shows a live display of rich
+        with contextlib.suppress(LiveError):  # another live display is already active
             stack.enter_context(live)
         yield
 
 
 def _notebook_display() -> Callable[..., Any] | None:
-    """Return IPython's function ``display`` if this program runs in a notebook; None otherwise."""
+    """Return IPython's ``display`` function, or None outside a notebook."""
     ipython = sys.modules.get("IPython")
     if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
         return None
@@ -170,10 +169,7 @@ def _notebook_display() -> Callable[..., Any] | None:
 
 @contextlib.contextmanager
 def _show_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> Iterator[None]:
-    """Show the progress as one line of text, which is updated in place. Its last state stays in the notebook.
-
-    rich would need the package ipywidgets for this.
-    """
+    """Display progress as plain text, because rich would require ipywidgets. The final state stays visible."""
 
     def render() -> dict[str, str]:
         return {"text/plain": progress.refresh().__rich__().plain}
@@ -185,7 +181,7 @@ def _show_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> It
         while not stop.wait(1 / REFRESH_HZ):
             handle.update(render(), raw=True)
 
-    # The context says to which cell of the notebook the output belongs.
+    # The context routes the output to the right notebook cell.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(update,), daemon=True)
     thread.start()
     try:
@@ -197,6 +193,6 @@ def _show_in_notebook(progress: CallProgress, display: Callable[..., Any]) -> It
 
 
 def iter_with_progress(results: Iterator[T], progress: CallProgress) -> Generator[T]:
-    """Yield the results of calls, and show the progress until all results were yielded."""
+    """Yield results while displaying a progress bar."""
     with show_progress(progress):
         yield from results

@@ -1,7 +1,6 @@
-"""The connection to the leader on which a client submits tasks and receives their results.
+"""The ``Scheduler.Run`` stream, on which a client submits tasks to the leader and receives results.
 
-`RunStream` keeps the connection open while it is needed. If it breaks, `RunStream` opens one to the next node. `core` decides
-what is sent, and what is sent again.
+This module handles connecting and failover. `core` decides what to send and resend.
 """
 
 from __future__ import annotations
@@ -18,87 +17,82 @@ from raftctl.client.routing.router import Router
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
 
-IDLE_TIMEOUT_S = 10.0  # keep an idle connection this long: the next submission often comes soon
+IDLE_TIMEOUT_S = 10.0  # another submission often follows soon
 
 
 class StreamObserver(Protocol):
-    """Uses the connection. Its methods are called on the event loop and must not block."""
+    """Receives stream events. Methods are called on the event loop and must not block."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether no connection is needed now."""
+        """Whether the stream is currently unneeded."""
 
     def on_connected(self) -> None:
-        """A connection is open. `RunStream.write` can be called."""
+        """The stream is open and writable."""
 
     def send(self) -> None:
-        """The connection has room for more messages."""
+        """Write any queued messages. Called after each completed write."""
 
     def on_response(self, response: pb.RunResponse) -> bool:
-        """The cluster has sent a message. Return whether it serves this client."""
+        """Handle a response, and return whether it shows that the node is serving this client."""
 
     def on_disconnected(self) -> None:
-        """The connection has ended, or could not be opened. Messages may have been lost."""
+        """The stream closed or failed to open. Messages may have been lost."""
 
     def on_contact(self) -> None:
-        """A node has answered."""
+        """A node responded."""
 
     def on_unavailable(self, error: errors.Unavailable) -> None:
-        """A node did not answer or cannot accept tasks now. Other nodes are tried next."""
+        """A node is unreachable or cannot accept tasks. The stream will fail over."""
 
     def on_fatal_error(self, error: errors.RaftdError) -> None:
-        """The cluster refuses to serve this client. Nothing is tried until `start` is called again."""
+        """The cluster rejected this client. The stream stays closed until the next `RunStream.start`."""
 
 
 class RunStream:
-    """Keeps a connection to the leader open while it is needed, and for a while after that.
-
-    Args:
-        router: finds the nodes.
-        observer: sends and receives the messages.
-    """
+    """Maintains a stream to the leader, and closes it after an idle timeout."""
 
     def __init__(self, router: Router, observer: StreamObserver) -> None:
         self._router = router
         self._observer = observer
         self._received_at_s = 0.0
-        self._metadata: tuple[tuple[str, str], ...] = ()  # that of the stream
+        self._metadata: tuple[tuple[str, str], ...] = ()  # the metadata that the stream was opened with
         self._task: asyncio.Task[None] | None = None
-        self._aborted: asyncio.Future[None]  # done when the stream must end
-        # This includes the message that is being written. It is None without a stream.
+        self._aborted: asyncio.Future[None]  # completing this closes the stream
+        # Includes the message being written. None while disconnected.
         self._outbox: deque[pb.RunRequest] | None = None
         self._outbox_ready = asyncio.Event()
 
     @property
     def is_writable(self) -> bool:
-        """Whether `write` can be called now. If not, `StreamObserver.send` is called later.
+        """Whether `write` may be called. If not, `StreamObserver.send` is called later.
 
-        There is no room while a message is being written. So calls collect in the core, and share the next message.
+        This is False during a write, so that calls accumulate in the core and are batched into the next message.
         """
         return self._outbox is not None and not self._outbox
 
     def write(self, message: pb.RunRequest) -> None:
-        """Send a message."""
+        """Queue a message for sending."""
         assert self._outbox is not None, "`has_room` must be True"
         if self._metadata != self._router.metadata and not self._aborted.done():
-            # A stream acts for the attempt that opened it, and another attempt uses this client now. The core sends
-            # the message again on the next stream.
+            # The stream is authenticated as the attempt that opened it, but another attempt now uses this client.
+            # Reconnect; the core will resend the message.
             self._aborted.set_result(None)
         self._outbox.append(message)
         self._outbox_ready.set()
 
     def start(self) -> None:
-        """Open a connection, unless there is one."""
+        """Connect, unless already started."""
         if self._task is None:
             self._task = asyncio.create_task(self._run())
 
     def reconnect(self, error: Exception) -> None:
-        """End the connection with this error, and use the next node."""
+        """Abort the stream with this error and fail over to the next node."""
         if not self._aborted.done():
             self._aborted.set_exception(error)
 
     def stop(self) -> list[asyncio.Task[None]]:
-        """Close the connection. Return the asyncio tasks that the caller must wait for."""
+        """Close the stream. Return the cancelled asyncio tasks for the caller to await."""
         task, self._task = self._task, None
         if task is None or task is asyncio.current_task():
             return []
@@ -108,13 +102,13 @@ class RunStream:
     # --- connections --------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        self._observer.on_contact()  # the timeout for unreachable nodes counts from now, not from the last answer
+        self._observer.on_contact()  # idle time must not count towards the unreachable timeout
         failover = Failover(self._router, prefer="leader")
         try:
             while self._task is asyncio.current_task() and not self._observer.is_idle:
                 try:
                     await self._run_stream(await failover.next(), failover)
-                    failover.restart()  # another node may lead now, and it may have failed in this round
+                    failover.restart()  # the new leader may be a node that failed earlier in this round
                 except errors.Unavailable as error:
                     self._observer.on_unavailable(error)
                     await failover.on_failure(error)
@@ -125,7 +119,7 @@ class RunStream:
                 self._task = None
 
     async def _run_stream(self, address: str, failover: Failover) -> None:
-        """Use a stream to this node until the stream is idle, or until another node leads."""
+        """Run a stream to one node until it is idle or the leader changes."""
         self._metadata = self._router.metadata
         stream = Stream(self._router.stubs(address).scheduler.Run(metadata=self._metadata))
         self._received_at_s = time.monotonic()
@@ -135,9 +129,7 @@ class RunStream:
             for task in (
                 self._write(stream),
                 self._read(stream, failover),
-                wait_for_new_leader(
-                    self._router, address, self._on_probe
-                ),  # a paused leader cannot end the stream
+                wait_for_new_leader(self._router, address, self._on_probe),  # a paused leader never hangs up
                 self._wait_until_idle(),
                 self._aborted,
             )
@@ -162,7 +154,6 @@ class RunStream:
             self._observer.on_unavailable(error)
 
     async def _wait_until_idle(self) -> None:
-        """Return when the stream was not needed for `IDLE_TIMEOUT_S` seconds."""
         while True:
             await asyncio.sleep(IDLE_TIMEOUT_S)
             if self._observer.is_idle and time.monotonic() - self._received_at_s >= IDLE_TIMEOUT_S:
@@ -171,7 +162,6 @@ class RunStream:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     async def _write(self, stream: Stream[pb.RunRequest, pb.RunResponse]) -> None:
-        """Send messages until the stream ends."""
         await stream.call.wait_for_connection()
         outbox = self._outbox = deque()
         self._observer.on_connected()
@@ -184,7 +174,6 @@ class RunStream:
             await self._outbox_ready.wait()
 
     async def _read(self, stream: Stream[pb.RunRequest, pb.RunResponse], failover: Failover) -> None:
-        """Receive messages until the stream ends."""
         while True:
             response = await stream.read()
             self._received_at_s = time.monotonic()

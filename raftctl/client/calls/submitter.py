@@ -1,4 +1,4 @@
-"""Calling functions on the cluster: the methods that `AsyncClient` and `Client` share."""
+"""Pickles function calls on the calling thread and passes them to the driver."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnv
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.file_names import PROJECT
 
-log = logging.getLogger(__name__)  # without other settings, Python prints its warnings to stderr
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 T = TypeVar("T")
 
 LARGE_CALL_BYTES = 1_000_000
-"""The client warns about larger calls."""
+"""Larger calls trigger a warning."""
 
 _LARGE_CALL_WARNING = (
     "a call of %s has %.1f MB: its arguments, and the global variables and objects that it uses. Equal parts of "
@@ -42,36 +42,36 @@ _LARGE_CALL_WARNING = (
 _RESERVED_FIELDS = frozenset(
     {"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace", "literal_braces"}
 )
-"""The fields of `Submission` that `Caller` sets for each call, and those of schedules, which have no result."""
+"""`Submission` fields that are set per call, or that apply only to schedules, which have no result."""
 
 _CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace_ms")
-"""The options that mean the same for a task with one call and for a task with many."""
+"""Options whose meaning does not depend on how many calls share a task."""
 
 DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
-"""A call without options. Its argument is the version of Python, because pickled code does not run on another one."""
+"""A call without options. The argument is the Python version, because pickled code is not portable across versions."""
 
 
 class CallSubmitter:
-    """Calls functions on the cluster, on nodes that allow tasks of the kind ``python``."""
+    """Prepares and sends calls with one set of options, on behalf of a `Caller` or `RaftExecutor`. Thread-safe."""
 
     def __init__(
         self, maps: MapRegistry, runtime_env: RuntimeEnv, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
         self.maps = maps
         self._check_fork = maps.fork_guard.check
-        self._driver = maps.driver  # sends the calls of the client, and completes their futures
+        self._driver = maps.driver
         self.runtime_env = runtime_env
         self.template = template
-        # Functions are usually called many times. So store the message for each function name, without the arguments.
-        # The messages and the environment that they contain are replaced together, because threads share them.
+        # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
+        # assignment.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
         self._batch_state = threading.local()  # empty outside of `batch`
-        self._warned: set[str] = set()  # the names of functions whose calls are large
+        self._warned: set[str] = set()  # function names with a large-call warning
 
     def prepare_map(
         self, fn: Callable[..., Any], rows: Iterator[tuple[Any, ...]]
     ) -> NamedMap | Iterable[tuple[Any, ...]]:
-        """Return the job of a named map, without submitting it. Return the rows if they must be single calls."""
+        """Return an unsubmitted named map, or the argument rows if they must be sent as individual calls."""
         name = self.template.name
         if not name or not callable(fn):
             return rows
@@ -92,9 +92,9 @@ class CallSubmitter:
 
     @contextmanager
     def batch(self) -> Iterator[None]:
-        """Give all calls that this thread makes in the block the environment and directory of the first one.
+        """Capture the runtime environment once for all calls that this thread makes in the block.
 
-        Finding out whether these have changed takes a third of the time that this process needs for a call.
+        Checking it for changes accounts for a third of a call's client-side cost.
         """
         self._batch_state.is_open = True
         try:
@@ -112,40 +112,28 @@ class CallSubmitter:
         return env
 
     def with_options(self, **options: Any) -> CallSubmitter:
-        """Return a caller whose calls have these options. An option is a field of `Submission`, such as ``retries``.
-
-            client.with_options(retries=3, priority=5).map(fn, xs)
-
-        There is one more option, ``send_modules``. With False, nodes on other machines do not get the modules of this
-        program. Choose this if the modules are installed there.
-
-        Raises:
-            TypeError: `Submission` has no such field, or `call` itself sets this field, for example ``args``.
-            InvalidRequest: there is no such directory, or the value of an option is invalid.
-        """
+        """See `Caller.with_options`."""
         valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
         for name in options.keys() - valid_names - {"send_modules", "setup"}:
             raise TypeError(f"{name!r} is not an option of a call; try: {', '.join(sorted(valid_names))}")
         parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
-        wire.encode_submission(parsed)  # refuse an invalid option once, and not in each call
+        wire.encode_submission(parsed)  # validate once instead of failing every call
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
         env_names = {"cwd", "inherit_env", "env", "send_modules", "setup"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
-            env_options["send_modules"] = (
-                False  # the task already gets all modules with the files of its project
-            )
+            env_options["send_modules"] = False  # the project already contains them
         runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
         return CallSubmitter(self.maps, runtime_env, replace(self.template, **options))
 
     @property
     def allows_chunking(self) -> bool:
-        """Whether several calls may run in one task: no option, such as ``retries``, is meant for each call."""
+        """Whether calls may share a task. Per-call options such as ``retries`` rule that out."""
         safe_options = {name: getattr(self.template, name) for name in _CHUNK_SAFE_OPTIONS}
         return replace(DEFAULT_TEMPLATE, **safe_options) == self.template and not self.runtime_env.is_private
 
     def prepare(self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return a new call, without sending it. If it cannot be pickled, its future fails."""
+        """Pickle a call without sending it. Pickling errors are set on its future."""
         if not callable(fn):
             raise TypeError(
                 f"{reprlib.repr(fn)} cannot be called; for a task that is not a function, try: "
@@ -157,18 +145,18 @@ class CallSubmitter:
             message = self._get_message(self.template.name or pickling.function_name(fn), env)
             args, kwargs, dependencies = futures.extract_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
-        except Exception as error:  # pickling runs code of the user's classes, which can raise anything
+        except Exception as error:  # pickling runs user code, which can raise anything
             future.set_exception(error)
             return Call(future, pb.Submission(), NO_CALL)
         if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self._warned:
             self._warned.add(message.name)
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
-        # A manager deletes an object with its last proxy, which may be among the arguments.
+        # A multiprocessing manager deletes an object along with its last proxy, which may be an argument.
         refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
         return Call(future, message, pickled, env.blobs, dependencies, refs=refs)
 
     def _get_message(self, name: str, env: PackedEnv) -> pb.Submission:
-        """Return the submission for a call with this name. Raises InvalidRequest if an option is not valid."""
+        """Return the cached message template for this name. Raises InvalidRequest for an invalid option."""
         cached_env, messages = self._messages
         if env is not cached_env:
             messages = {}

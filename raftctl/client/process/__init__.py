@@ -1,1 +1,1 @@
-"""The client's own process: its identity, its user and its event loop thread."""
+"""Process-level helpers: program identity, the current user and the event loop thread."""

@@ -1,4 +1,4 @@
-"""The identity of this process: the name of its program, and whether it is a fork of the one that created a client."""
+"""Program ids and fork detection."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ import threading
 from raftctl.client import errors
 from raftd.tasks import surroundings
 
-_program_ids: dict[int, str] = {}  # by process id, so that a fork gets its own name
+_program_ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
 
 
 def new_program_id() -> str:
-    """Return a new name for a program; see `current_program_id`."""
+    """Return a new id: ``<random hex>.<pid>``."""
     return f"{os.urandom(8).hex()}.{os.getpid()}"
 
 
 def current_program_id() -> str:
-    """Return the name of this program, which all of its tasks contain.
+    """Return the id that tags all of this program's tasks.
 
-    It is a random text, and the id of this process after a dot. A fork has another name. But functions that a function
-    submits belong to the program that has submitted the function.
+    A forked child has its own id. Nested calls inherit the id of the program that submitted the outer call.
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
@@ -31,10 +30,10 @@ def current_program_id() -> str:
 
 
 class ForkGuard:
-    """The process that a client was created in.
+    """Detects use of a client in a forked child, where it would hang because its threads exist only in the parent.
 
-    A client does not work after a fork: its threads exist only in the parent, and a call in the child would never
-    return. It would also hang after gevent's monkey patching, so the constructor then raises RaftdError.
+    A client would also hang under gevent or eventlet monkey patching, so the constructor raises RaftdError in that
+    case.
     """
 
     def __init__(self) -> None:
@@ -52,7 +51,7 @@ class ForkGuard:
         return os.getpid() == self._pid
 
     def check(self) -> None:
-        """Raise RaftdError if this process is a fork of the process that created the client."""
+        """Raise RaftdError in a forked child."""
         if os.getpid() != self._pid:
             raise errors.RaftdError(
                 f"a client cannot be used after fork(): this client was created in process {self._pid}",

@@ -1,4 +1,4 @@
-"""`LoopThread`: an event loop in its own thread, on which other threads run coroutines."""
+"""A background event loop for blocking callers."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ T = TypeVar("T")
 
 
 async def _noop() -> None:
-    """Do nothing. The default of `LoopThread.close`."""
+    """Do nothing."""
 
 
 class LoopThread:
-    """The event loop of a `Client`. It can be used by several threads at the same time."""
+    """Runs coroutines on a dedicated event loop thread. Thread-safe."""
 
     def __init__(self) -> None:
         self._fork_guard = ForkGuard()
         self.loop = asyncio.new_event_loop()
         self._closing = False
-        self._close_lock = threading.RLock()  # held so that no coroutine starts while `close` stops the loop
+        self._close_lock = threading.RLock()  # keeps coroutines from starting during `close`
         self._thread = threading.Thread(target=self._run_loop, name="raftctl-client", daemon=True)
         self._thread.start()
 
@@ -35,9 +35,9 @@ class LoopThread:
         cleanup: Callable[[], Coroutine[Any, Any, None]] = _noop,
         after_cleanup: Callable[[], None] = lambda: None,
     ) -> None:
-        """Refuse further coroutines, run `last` on the loop and `then` in this thread, and stop the loop. Idempotent.
+        """Reject new coroutines, run `cleanup` on the loop and `after_cleanup` on this thread, then stop the loop.
 
-        Does nothing in a fork of the process that created the loop.
+        Does nothing if already closed, or in a forked child.
         """
         if not self._fork_guard.is_owner:
             return
@@ -53,7 +53,7 @@ class LoopThread:
             self._thread.join()
 
     def _run_loop(self) -> None:
-        # The runner cancels the tasks that gRPC leaves on the loop after some calls.
+        # The runner cancels the tasks that some gRPC calls leave behind.
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             runner.get_loop().run_forever()
 
@@ -75,7 +75,7 @@ class LoopThread:
         try:
             return future.result()
         except concurrent.futures.CancelledError:
-            if self._closing:  # the loop has stopped, and cancelled the request
+            if self._closing:  # cancelled by loop shutdown
                 raise errors.ClientClosed("the client was closed before the cluster had answered") from None
             raise
         except BaseException:
@@ -83,7 +83,7 @@ class LoopThread:
             raise
 
     def iterate(self, items: AsyncGenerator[T, None]) -> Iterator[T]:
-        """Yield the items of an asynchronous generator, which runs on the loop."""
+        """Iterate over an async generator that runs on the loop."""
         step: asyncio.Task[Any] | None = None
 
         async def next_item() -> tuple[T] | None:
@@ -94,7 +94,7 @@ class LoopThread:
             return None
 
         async def close() -> None:
-            # After Ctrl-C the generator may still be running. Stop it first, because it cannot be closed while it runs.
+            # After Ctrl-C the generator may still be running, and a running generator cannot be closed.
             if step is not None and not step.done():
                 step.cancel()
                 await asyncio.wait([step])
@@ -104,8 +104,8 @@ class LoopThread:
             while (boxed := self.run(next_item())) is not None:
                 yield boxed[0]
         finally:
-            # If the caller does not use all items, the garbage collector ends this iterator. It may do so on the thread
-            # of the event loop, which cannot wait for itself. Then the loop closes `items` later.
+            # An abandoned iterator may be garbage collected on the loop thread, where blocking would deadlock. In that
+            # case the loop finalizes `items` later.
             if self._fork_guard.is_owner and threading.current_thread() is not self._thread:
                 with contextlib.suppress(errors.ClientClosed):  # the loop has stopped and closed `items`
                     self.run(close())

@@ -1,4 +1,4 @@
-"""The user who runs this program."""
+"""Lookup of the current OS user."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from functools import cache
 
 @cache
 def current_user() -> str:
-    """Return the name of the user who runs this program; the user's number if it has no name."""
+    """Return the current user name, falling back to the numeric uid."""
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # common in containers: the user id has no name
+    except (KeyError, OSError):  # no passwd entry, which is common in containers
         name = str(os.getuid())
     return name.encode(errors="replace").decode()  # LOGNAME may contain any bytes
