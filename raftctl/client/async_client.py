@@ -389,9 +389,8 @@ class AsyncClient(Caller, FileTransfers):
     async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
         request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         response = await self._sender.call(lambda s: s.scheduler.Get, request)
-        return wire.decode_task(
-            response.task, wire.READ_INFO.from_message(response.read)
-        ), response.read.applied_index
+        read_info = wire.READ_INFO.from_message(response.read)
+        return wire.decode_task(response.task, read_info), response.read.applied_index
 
     async def _read_tasks(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return a job's tasks or the given tasks, and the log index that all of them reflect."""
@@ -434,10 +433,8 @@ class AsyncClient(Caller, FileTransfers):
         """
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale), with_task_ids=True)
         response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return (
-            tuple(f"t{number}" for number in response.task_ids)
-            or wire.decode_job(response.job, response.read).task_ids
-        )
+        task_ids = tuple(f"t{number}" for number in response.task_ids)
+        return task_ids or wire.decode_job(response.job, response.read).task_ids
 
     async def _read_job(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
         request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
@@ -643,10 +640,8 @@ class AsyncClient(Caller, FileTransfers):
         targets = [task_ids] if isinstance(task_ids, str) else list(task_ids)
 
         async def wait_tasks(raw_ids: Iterable[str]) -> list[m.Task]:
-            ids, read = (
-                [wire.canonical_id(task_id, "t") for task_id in raw_ids],
-                partial(self._read_tasks, job_id),
-            )
+            ids = [wire.canonical_id(task_id, "t") for task_id in raw_ids]
+            read = partial(self._read_tasks, job_id)
             finished = await self._watcher.wait_tasks(ids, job_id, read, on_ended, on_interruption)
             return [finished[task_id] for task_id in ids if task_id in finished]
 
@@ -659,12 +654,10 @@ class AsyncClient(Caller, FileTransfers):
                         "with job_id, wait takes only ids of tasks", "leave out job_id"
                     )
                 wait_set = selectors.WaitSet(self, await selectors.resolve(self, targets, runs=True))
-                tasks_by_id: dict[str, list[m.Task]] = {}
+                results: dict[str, list[m.Task]] = {}
                 while ids := await wait_set.next():
-                    tasks_by_id |= {
-                        task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))
-                    }
-                    tasks_by_id |= {
+                    results |= {task.task_id: [task] for task in await wait_tasks(filter(is_task_id, ids))}
+                    results |= {
                         ident: await self._wait_job_tasks(ident, on_ended) for ident in ids if is_job(ident)
                     }
         except TimeoutError:
@@ -672,28 +665,26 @@ class AsyncClient(Caller, FileTransfers):
             raise errors.WaitTimedOut(
                 f"{subject} did not end within {timeout_s:g} s", f"raftctl wait {targets[0]}"
             ) from None
-        return list(
-            {task.task_id: task for ident in wait_set.counted for task in tasks_by_id[ident]}.values()
-        )
+        return list({task.task_id: task for ident in wait_set.counted for task in results[ident]}.values())
 
     async def _wait_job_tasks(self, job_id: str, on_ended: Callable[[m.Task], None] | None) -> list[m.Task]:
         """Wait for a job and return its tasks in index order."""
         while True:  # a retry may start between these reads
             job = await self.wait_job(job_id)
             ids = await self.current_task_ids(job_id)
-            tasks_by_id = {task.task_id: task async for task in self.tasks(job_id=job_id)}
-            if tasks_by_id.keys() <= set(ids) and all(task.state.terminal for task in tasks_by_id.values()):
+            results = {task.task_id: task async for task in self.tasks(job_id=job_id)}
+            if results.keys() <= set(ids) and all(task.state.terminal for task in results.values()):
                 break
-        if len(tasks_by_id) < job.total:  # a partial list could be mistaken for success
+        if len(results) < job.total:  # a partial list could be mistaken for success
             message = (
-                f"{job_id} has ended, but the cluster keeps only {len(tasks_by_id)} of its {job.total} tasks"
+                f"{job_id} has ended, but the cluster keeps only {len(results)} of its {job.total} tasks"
             )
             message += f": the others were never created, {errors.EVICTED}"
             raise errors.TaskNotFound(message, f"wait_job({job_id!r}), which returns the counts")
         if on_ended is not None:
-            for task in tasks_by_id.values():
+            for task in results.values():
                 on_ended(task)
-        return [tasks_by_id[task_id] for task_id in ids]
+        return [results[task_id] for task_id in ids]
 
     async def wait_job(self, job_id: str, *, timeout_s: float | None = None) -> m.Job:
         """Wait for all of a job's tasks to finish, including retries and reused tasks, and return the job.

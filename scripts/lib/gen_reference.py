@@ -83,7 +83,7 @@ def wrap(text: str, indent: str, bullet: str = "") -> list[str]:
 def render_docstring(obj: object, indent: str) -> Iterator[str]:
     """Render a docstring as Markdown: prose and examples, then a list of arguments and errors."""
     prose, items = "", list[str]()
-    for paragraph in (inspect.getdoc(obj) or "").split("\n\n"):
+    for paragraph in (inspect.getdoc(obj) or "").replace("Example::\n\n", "").split("\n\n"):
         title, _, body = paragraph.partition(":\n")
         if title in ("Args", "Attributes", "Raises"):
             for item in re.split(r"\n(?=\S)", textwrap.dedent(body)):

@@ -219,9 +219,8 @@ class NamedMap:
 
     def _fail(self, error: BaseException) -> None:
         unfinished = [future for future in (*self._pending.values(), *self._fetching) if not future.done()]
-        self._pending = {
-            index: future for index, future in self._pending.items() if future.cancelled()
-        }  # `_cancel_call` still needs these
+        # `_cancel_call` still needs the cancelled futures.
+        self._pending = {index: future for index, future in self._pending.items() if future.cancelled()}
         for future in unfinished:
             self._driver.fail(future, error)
         if not self._accepted.done():

@@ -73,7 +73,7 @@ class RunStream:
 
     def write(self, message: pb.RunRequest) -> None:
         """Queue a message for sending."""
-        assert self._outbox is not None, "`has_room` must be True"
+        assert self._outbox is not None, "`is_writable` must be True"
         if self._metadata != self._router.metadata and not self._aborted.done():
             # The stream is authenticated as the attempt that opened it, but another attempt now uses this client.
             # Reconnect; the core will resend the message.

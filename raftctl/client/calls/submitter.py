@@ -65,7 +65,7 @@ class CallSubmitter:
         # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
         # assignment.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
-        self._batch_state = threading.local()  # empty outside of `batch`
+        self._batch_state = threading.local()  # empty outside `batch`
         self._warned: set[str] = set()  # function names with a large-call warning
 
     def prepare_map(

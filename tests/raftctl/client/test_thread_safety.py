@@ -152,12 +152,8 @@ async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
         async with make_client(cluster) as client:
             future = client.call(int)
             future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
-            client._connection.driver._closed = (
-                True  # the first step of `close`, which then fails the futures
-            )
-            race.run(
-                partial(client._connection.driver.fail, future, ClientClosed("closed")),
-                partial(client.call, int),
-            )
-            client._connection.driver._closed = False
+            driver = client._connection.driver
+            driver._closed = True  # the first step of `close`, which then fails the futures
+            race.run(partial(driver.fail, future, ClientClosed("closed")), partial(client.call, int))
+            driver._closed = False
         assert callback_threads.get(timeout=DEADLINE_S) != threading.get_ident()
