@@ -150,9 +150,7 @@ class AsyncClient(Caller, FileTransfers):
                 connection.blobs.invalidate(blobs)
                 await connection.blobs.store(blobs)
                 rejected = {
-                    index: message
-                    for index, message in enumerate(messages)
-                    if type(outcomes[index]) is errors.BlobNotFound
+                    i: msg for i, msg in enumerate(messages) if type(outcomes[i]) is errors.BlobNotFound
                 }
                 retried = await connection.driver.submit(rejected.values(), timeout_s)
                 for index, outcome in zip(rejected, retried, strict=True):
@@ -178,10 +176,9 @@ class AsyncClient(Caller, FileTransfers):
         if not graph.request_id:
             graph = replace(graph, request_id=new_request_id())
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
+        submissions = [task.submission for task in graph.tasks]
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
-        blobs, failures = self._connection.runtime_env.add_to_all(
-            messages, [task.submission for task in graph.tasks]
-        )
+        blobs, failures = self._connection.runtime_env.add_to_all(messages, submissions)
         for error in failures.values():
             raise error
         self._connection.blobs.invalidate(blobs)  # they may be lost, and a graph is too large to resend
@@ -190,15 +187,11 @@ class AsyncClient(Caller, FileTransfers):
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         response = await self._sender.call(
-            lambda s: s.scheduler.SubmitGraph,
-            request,
-            timeout_s,
-            lambda request: set_request_age(request.graph),
+            lambda s: s.scheduler.SubmitGraph, request, timeout_s, lambda r: set_request_age(r.graph)
         )
         accepted = wire.unwrap_reply(response.reply)
-        self._connection.keepalive.mark_submitted(
-            digest for task in graph.tasks for digest in task.submission.files.values()
-        )
+        for submission in submissions:
+            self._connection.keepalive.mark_submitted(submission.files.values())
         return self._connection.record_last(accepted)
 
     async def retry(
@@ -245,19 +238,15 @@ class AsyncClient(Caller, FileTransfers):
             states: restrict `older_than_ms` to tasks in these states.
         """
         task_ids = [ident for ident in ids if not is_job(ident)]
-        parts = [
-            task_ids[start : start + PURGE_BATCH_SIZE] for start in range(0, len(task_ids), PURGE_BATCH_SIZE)
-        ]
+        parts = [task_ids[i : i + PURGE_BATCH_SIZE] for i in range(0, len(task_ids), PURGE_BATCH_SIZE)]
         parts += [[ident] for ident in ids if is_job(ident)]
         wire_states = [wire.encode_state(state) for state in states]
         results = [
             await self._purge(pb.PurgeRequest(ids=part, older_than_ms=older_than_ms, states=wire_states))
             for part in parts or [[]]
         ]
-        return m.Purged(
-            sum(batch.count for batch in results),
-            tuple(error for batch in results for error in batch.refused),
-        )
+        rejections = tuple(error for batch in results for error in batch.refused)
+        return m.Purged(sum(batch.count for batch in results), rejections)
 
     async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
         """Repeat a purge request until no matching records remain."""
@@ -787,7 +776,7 @@ class AsyncClient(Caller, FileTransfers):
         Raises:
             JobNotFound: you have no such map, or it was evicted.
         """
-        return await self._maps.find(name, (await self.whoami()).owner)
+        return await self._connection.maps.find(name, (await self.whoami()).owner)
 
     async def gather(
         self,

@@ -19,9 +19,8 @@ async def end_interpreters(sender: Sender, program: str) -> None:
     while response.has_more:
         await asyncio.sleep(POLL_INTERVAL_S)
         response = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
-        if (
-            now_s() >= send_times_s[-1] + response.grace_ms / 1000
-        ):  # even if none remain: they may have been killed
+        # Report the timeout even if none remain: they may have been killed.
+        if now_s() >= send_times_s[-1] + response.grace_ms / 1000:
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
                 "let their threads end, or raise the setting stop_grace_ms of the nodes",

@@ -140,9 +140,7 @@ class NamedMap:
         else:
             self._driver.call_soon(partial(self._start, self._submit))
             try:
-                if (
-                    self._maps.is_closed
-                ):  # checked after `call_soon`, because a stopped loop drops the callback
+                if self._maps.is_closed:  # check after `call_soon`: a stopped loop drops callbacks
                     raise errors.ClientClosed(
                         f"the client was closed while submitting the map {self._name}", "raftctl job list"
                     )

@@ -9,7 +9,7 @@ import threading
 from raftctl.client import errors
 from raftd.tasks import surroundings
 
-_program_ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
+_ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
 
 
 def new_program_id() -> str:
@@ -24,9 +24,7 @@ def current_program_id() -> str:
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return (
-        surroundings.entered()[0] or _program_ids.get(pid) or _program_ids.setdefault(pid, new_program_id())
-    )
+    return surroundings.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_program_id())
 
 
 class ForkGuard:
