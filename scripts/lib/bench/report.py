@@ -102,14 +102,14 @@ def _format_range(texts: Sequence[str], unit: str = "") -> str:
 
 
 CALLS = {
-    "map": ("`map`, a second", format_rate),
-    "submit": ("Loop of `submit`, a second", format_rate),
-    "batches": ("Batches chosen by hand, a second", format_rate),
+    "map": ("`map`, per second", format_rate),
+    "submit": ("Loop of `submit`, per second", format_rate),
+    "batches": ("Batches chosen by hand, per second", format_rate),
     "call_ms": ("One call at a time", format_duration),
 }
 SHORT_CALLS = {
-    "busy": ("`map` of calls of 3 ms, share of the cores", _format_ratio),
-    "half_busy_ms": ("Shortest task that keeps the cores half busy", format_duration),
+    "busy": ("Utilization with a `map` of 3 ms calls", _format_ratio),
+    "half_busy_ms": ("Minimum task duration for 50% utilization", format_duration),
 }
 VALUES = {
     "argument_ms": ("An argument of 100 MB", format_duration),
@@ -119,14 +119,14 @@ VALUES = {
 }
 FILES = {"in_ms": ("`--in` of 1 GB", format_duration), "out_ms": ("`--out` of 1 GB", format_duration)}
 PROGRAMS = {
-    "programs": ("Programs a second", format_rate),
-    "array": ("`run --array 1-1000 true`, a second", format_rate),
+    "programs": ("Programs per second", format_rate),
+    "array": ("`run --array 1-1000 true`, per second", format_rate),
     "array_sdk": ("The same with the SDK", format_rate),
 }
 COMMITS = {
     "commit_ms": ("One client", format_duration),
-    "commits_64": ("64 callers, a second", format_rate),
-    "commits_256": ("256 callers, a second", format_rate),
+    "commits_64": ("64 callers, per second", format_rate),
+    "commits_256": ("256 callers, per second", format_rate),
     "failover_ms": ("Failover, killed leader", format_duration),
     "silent_ms": ("Failover, silent leader", format_duration),
 }
@@ -264,17 +264,20 @@ def write(comparison: Comparison, docs: Path) -> None:
 # --- chart -----------------------------------------------------------------------------------------------------------
 
 PANELS = {
-    "map": ("Python calls a second with map and default settings (more is better)", format_rate),
-    "submit": ("Python calls a second in a loop of submit (more is better)", format_rate),
-    "batches": ("Python calls a second in batches chosen by hand (more is better)", format_rate),
-    "call_ms": ("one Python call at a time (less is better)", format_duration),
-    "argument_ms": ("a Python call with an argument of 100 MB (less is better)", format_duration),
-    "programs": ("programs a second, three at a time (more is better)", format_rate),
-    "commits_256": ("commits a second, 256 callers (more is better)", format_rate),
-    "commit_ms": ("one commit at a time (less is better)", format_duration),
-    "failover_ms": ("failover: from killing the leader to the next commit (less is better)", format_duration),
+    "map": ("Python calls per second with map and default settings (higher is better)", format_rate),
+    "submit": ("Python calls per second in a loop of submit (higher is better)", format_rate),
+    "batches": ("Python calls per second in batches chosen by hand (higher is better)", format_rate),
+    "call_ms": ("one Python call at a time (lower is better)", format_duration),
+    "argument_ms": ("a Python call with an argument of 100 MB (lower is better)", format_duration),
+    "programs": ("programs per second, three at a time (higher is better)", format_rate),
+    "commits_256": ("commits per second, 256 callers (higher is better)", format_rate),
+    "commit_ms": ("one commit at a time (lower is better)", format_duration),
+    "failover_ms": (
+        "failover: from killing the leader to the next commit (lower is better)",
+        format_duration,
+    ),
     "silent_ms": (
-        "failover if the leader falls silent, as a lost machine does (less is better)",
+        "failover if the leader stops responding, like a lost machine (lower is better)",
         format_duration,
     ),
 }
