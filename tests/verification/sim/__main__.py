@@ -1,6 +1,6 @@
-"""Command line of the simulator; ``scripts/simulate`` runs it.
+"""Simulator CLI, run by ``scripts/simulate``.
 
-Exit codes: 0 if no seed failed, 1 if an invariant was broken, 2 for wrong arguments.
+Exit codes: 0 if all seeds pass, 1 on an invariant violation, 2 on a usage error.
 """
 
 from __future__ import annotations

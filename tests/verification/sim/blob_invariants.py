@@ -1,4 +1,4 @@
-"""The invariants about the copies of blobs. They read the simulated disks, and believe no node."""
+"""Blob replication invariants, checked against the simulated disks rather than against what nodes report."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 
 class Copies:
-    """Checks the invariants when an entry is applied for the first time, and after each change of a blob store.
+    """Checks blob replicas when an entry is first applied, and after every blob store change.
 
-    - BlobsKept: what a task refers to has holders, and each holder has its copy, unless a fault has destroyed it.
-      Read errors may take all holders off the record, but the blob must stay intact on some disk.
-    - BlobsHandedOver: when a member gives up its vote, a majority of the remaining voters has intact copies of its
-      blobs. If it may not have answered, one is enough.
+    - BlobsKept: every referenced blob has holders, and each holder has its replica unless a fault destroyed it. Read
+      errors may remove all holders from the record, but the blob must stay intact on some disk.
+    - BlobsHandedOver: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
+      One replica suffices if the member may have been unreachable.
     """
 
     def __init__(self, world: SimulatedWorld) -> None:
@@ -30,20 +30,20 @@ class Copies:
         self._copy_count = 0
         self._voters: set[str] = set()
         self._destroyed_at_s: dict[tuple[str, str], float] = {}
-        """By node and digest: when a fault has last destroyed this copy."""
+        """(Node, digest) -> when a fault last destroyed that replica."""
         self._changes: dict[str, tuple[float, set[str]]] = {}
-        """For each member that should leave: when the operator first asked for this, and the blobs at that time."""
+        """Member -> when its removal was first requested, and the blobs that existed then."""
 
     def destroyed(self, name: str, digest: str) -> None:
-        """Note that a fault has destroyed a copy."""
+        """Record that a fault destroyed a replica."""
         self._destroyed_at_s[name, digest] = self._world.loop.time()
 
     def should_leave(self, name: str) -> None:
-        """Note that the operator asks to remove or replace a member."""
+        """Record a request to remove or replace a member."""
         self._changes.setdefault(name, (self._world.loop.time(), {one.ref.digest for one in self.records}))
 
     def applied(self, state: State) -> None:
-        """Check the state after the newest entry."""
+        """Check the state after the latest entry."""
         voters = {member.name for member in state.members if member.standing is Standing.VOTER}
         for name in sorted(self._voters - voters):
             self._check_handed_over(name, voters)
@@ -57,7 +57,7 @@ class Copies:
             lost = {key for key in lost if not self._intact(f"{key:064x}", names)}
         for node in state.nodes.values() if lost else ():
             for task_id in (*node.occupants, *(one for queue in node.reserved for one in queue)):
-                # An attempt names a blob before it stores it.
+                # An attempt references a blob before storing it.
                 lost -= {blob_key(digest) for digest in state.tasks[task_id].stored}
         if lost:
             self._world.checks.fail(
@@ -66,7 +66,7 @@ class Copies:
         self.check_holders()
 
     def check_holders(self) -> None:
-        """Check the disks of all holders."""
+        """Check that every holder still has its replica."""
         for record in self.records:
             digest = record.ref.digest
             for name in record.holders:
@@ -87,10 +87,10 @@ class Copies:
             digest = record.ref.digest
             if leaving not in record.holders:
                 continue
-            # A copy that was destroyed during the change may have been verified before.
+            # A replica destroyed during the membership change may already have been verified.
             excused = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= began_s}
             found = self._intact(digest, voters) | excused
-            # The store of a newer blob may have begun before the change, and ended after the last check.
+            # A newer blob's write may have started before the change and completed after the last check.
             if len(found) < (len(voters) // 2 + 1 if has_answered and digest in digests else 1):
                 world.checks.fail(
                     "BlobsHandedOver",
@@ -99,7 +99,7 @@ class Copies:
             world.trace.count("blob handed over")
 
     def are_repaired(self) -> bool:
-        """Return whether each blob is intact on a majority of the voters, or is nowhere and has no living holder."""
+        """Return whether every blob is intact on a majority of the voters, or has no live replica or holder."""
         living = {name for name in self._voters if not self._world.by_name(name).gone}
         for record in self.records:
             holders, intact = living.intersection(record.holders), self._intact(record.ref.digest, living)

@@ -1,7 +1,7 @@
-"""The real blob stores of a node, with their replication and cleanup. ``copies`` has their invariants.
+"""A node's real blob stores, replication and garbage collection. See ``blob_invariants`` for the checks.
 
-Small blobs are on a simulated disk of their own, and large ones in a temporary directory. All times are a tenth of the
-real ones or less, so that blobs are deleted while a run still has faults.
+Small blobs live on a dedicated simulated disk, and large ones in a temporary directory. Timers are at least ten times
+shorter than in production, so that blobs are collected while faults are still being injected.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ T = TypeVar("T")
 
 LIMITS = TransferTimeouts(hedge_delay_s=0.2, stall_s=0.4, timeout_s=1.0, renew_interval_s=0.4)
 GRACE_S = 3.0
-INTERVAL_S = 30 / 16  # its parts are exact floats; with rounding errors, simulated time would stand still
+INTERVAL_S = 30 / 16  # divides into exact floats; rounding errors would stall simulated time
 
 
 class BlobDisk:
-    """The blobs on one machine.
+    """One machine's blob storage.
 
     Attributes:
-        local: the blobs as the last process of the node has opened them.
-        is_lost: whether the disk is lost for good.
-        is_unreadable: whether reading a blob fails with EIO.
+        local: the store opened by the node's most recent process.
+        is_lost: whether the disk is permanently lost.
+        is_unreadable: whether blob reads fail with EIO.
     """
 
     def __init__(self, path: Path, clock_ms: Callable[[], int]) -> None:
@@ -63,7 +63,7 @@ class BlobDisk:
         self.local = self.open()
 
     def open(self) -> LocalBlobs:
-        """Open the blobs for a new process."""
+        """Open the store for a new process."""
         files = DiskBlobs(
             self._path,
             sync=lambda _: None,
@@ -75,15 +75,15 @@ class BlobDisk:
         return self.local
 
     def power_off(self) -> None:
-        """Lose everything that was not synced."""
+        """Discard all unsynced data."""
         self._packs.power_off(lambda _: False, lambda _: 0)
 
     def set_full(self, is_full: bool) -> None:
-        """Leave room only for the log, or for everything."""
+        """Limit free space to the log's headroom, or lift the limit."""
         self._packs.free_bytes = HEADROOM_BYTES if is_full else None
 
     def damage(self, digest: str) -> None:
-        """Flip a bit in this disk's copy of a blob."""
+        """Flip a bit in the local replica."""
         if (place := self.local.packs.entry(digest)) is not None:
             self._packs.flip_bit(_pack_path(place), 8 * place.offset)
         if path := self._file(digest):
@@ -91,7 +91,7 @@ class BlobDisk:
             path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
 
     def is_intact(self, digest: str) -> bool:
-        """Return whether this disk has the bytes of a blob. The node does not learn the answer."""
+        """Verify the local replica without the node's knowledge."""
         found = [path.read_bytes()] if (path := self._file(digest)) else []
         if (place := self.local.packs.entry(digest)) is not None:
             found.append(self._packs.read(_pack_path(place))[place.offset : place.offset + place.size_bytes])
@@ -108,10 +108,9 @@ def _pack_path(place: PackEntry) -> str:
 
 
 class NodeBlobs:
-    """The parts of one process that handle blobs, connected as ``raftd.app`` does.
+    """One process's blob components, wired as in ``raftd.app``.
 
-    It replaces the gRPC calls between them (``PeerBlobs``, ``Enter``), and gives the slots a store
-    (``BlobStore``).
+    Simulates the blob RPCs (``PeerBlobs``, ``Enter``) and implements ``BlobStore`` for the slots.
     """
 
     def __init__(self, host: SimulatedNode) -> None:
@@ -135,7 +134,7 @@ class NodeBlobs:
             ),
         )
 
-    # Methods for the slots.
+    # Methods of ``BlobStore``.
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         return await self.cluster.put(data, task_id)
@@ -149,7 +148,7 @@ class NodeBlobs:
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetch(digest)
 
-    # What ``raftd.services.blobs.BlobsService`` does.
+    # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
     async def _enter(self, ref: BlobRef, holders: Sequence[str], task_id: int) -> None:
         reply = await self._propose(RecordBlob(ref, tuple(holders), task_id))
@@ -172,7 +171,7 @@ class NodeBlobs:
             raise NoLeader("no leader is known")
         return await self._call(leader, propose)
 
-    # Methods of ``raftd.blobs.cluster.PeerBlobs``. All pieces travel in one message.
+    # Methods of ``raftd.blobs.cluster.PeerBlobs``. All chunks are sent in one message.
 
     async def push(self, node: str, refs: Sequence[BlobRef], pieces: AsyncIterator[Chunk]) -> None:
         sent = [piece async for piece in pieces]
@@ -215,5 +214,5 @@ class NodeBlobs:
 
 
 def content_of(path: bytes) -> bytes:
-    """Return the bytes of a simulated file. If its name begins with "large", it is not a small blob."""
+    """Return a simulated file's contents. Files named "large..." exceed the small blob limit."""
     return path + bytes(SMALL_BLOB_BYTES if path.startswith(b"large") else 0)

@@ -18,20 +18,20 @@ from tests.verification.sim.trace import EXPECTED
 from tests.verification.sim.world import Outcome, run
 
 PORTION = 20
-"""How many seeds a process runs before it reports."""
+"""Seeds that a worker process runs between reports."""
 
 COLLECT_EVERY = 5
-"""Collect garbage after this many runs."""
+"""Runs between garbage collections."""
 
 SHORTEST_S = 1.0
 
 
 @dataclass
 class Sums:
-    """Totals of many runs.
+    """Aggregated results of many runs.
 
     Attributes:
-        failures: seed -> the invariant that was broken.
+        failures: seed -> violation message.
     """
 
     seed_count: int = 0
@@ -43,7 +43,7 @@ class Sums:
     failures: dict[int, str] = field(default_factory=dict)
 
     def add(self, other: Sums) -> None:
-        """Add the totals of other runs."""
+        """Merge another summary into this one."""
         self.seed_count += other.seed_count
         self.simulated_s += other.simulated_s
         self.event_count += other.event_count
@@ -53,7 +53,6 @@ class Sums:
         self.failures.update(other.failures)
 
     def add_run(self, seed: int, outcome: Outcome) -> None:
-        """Add one run."""
         self.seed_count += 1
         self.simulated_s += outcome.simulated_s
         self.event_count += outcome.event_count
@@ -63,7 +62,7 @@ class Sums:
             self.failures[seed] = str(outcome.failure)
 
     def lines(self) -> Iterator[str]:
-        """Yield the totals as readable lines."""
+        """Yield a human-readable report."""
         rate = self.event_count / self.busy_s if self.busy_s else 0.0
         yield (
             f"{self.seed_count} seeds, {self.simulated_s / 3600:.2f} simulated hours, {self.fault_count} faults, "
@@ -78,7 +77,7 @@ class Sums:
 
 
 def run_portion(seeds: tuple[int, ...]) -> Sums:
-    """Run some seeds in this process."""
+    """Run a batch of seeds in this process."""
     sums = Sums()
     began_s = time.process_time()
     # Automatic collection would scan the simulated cluster several times during each run.
@@ -94,7 +93,7 @@ def run_portion(seeds: tuple[int, ...]) -> Sums:
 
 
 def end_with_parent() -> None:
-    """End this process when its parent ends, even if the parent was killed: otherwise it would wait forever."""
+    """Exit when the parent process dies, so that a killed parent leaves no orphaned workers."""
     parent = multiprocessing.parent_process()
     if parent is not None:
 
@@ -108,11 +107,11 @@ def end_with_parent() -> None:
 def run_seeds(
     seeds: Iterable[int], jobs: int, for_s: float | None, on_portion: Callable[[Sums, Sums], None]
 ) -> Sums:
-    """Run seeds in several processes.
+    """Run seeds in a process pool.
 
     Args:
         for_s: start no new runs after this many real seconds; None for no limit.
-        on_portion: called after each portion of the seeds, with its totals and the totals so far.
+        on_batch: called after each batch with its summary and the running total.
     """
     began_s = time.monotonic()
     sums = Sums()
@@ -135,7 +134,7 @@ def run_seeds(
 
 
 def shrink(plan: Plan, invariant: str) -> Plan:
-    """Return a smaller plan that breaks the same invariant: fewer kinds of faults, a shorter run, fewer clients."""
+    """Minimize a plan's fault types, duration and client count while it still violates the same invariant."""
 
     def still_fails(smaller: Plan) -> bool:
         failure = run(smaller).failure
@@ -158,7 +157,7 @@ def shrink(plan: Plan, invariant: str) -> Plan:
 
 
 def as_test(plan: Plan, failure: str) -> str:
-    """Return the plan as the source of a regression test."""
+    """Return the source code of a regression test for the plan."""
     drawn = plan_of(plan.seed)
     changed = [
         f"{part.name}={getattr(plan, part.name)!r}"

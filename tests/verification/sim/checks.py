@@ -1,7 +1,7 @@
-"""Consensus invariants, checked after every event: leaders, logs, commits, messages and applied entries.
+"""Raft invariants, checked after every event: leaders, logs, commits, messages and applied entries.
 
-Each check names its invariant and looks only at what the event changed, because scanning all logs would be too slow.
-``ledger`` and ``books`` check the scheduler.
+The checks are incremental, because scanning all logs would be too slow. ``scheduler_invariants`` and
+``reference_scheduler`` check the scheduler.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ STATE_CHECK_EVERY = 24
 
 
 class Violation(AssertionError):
-    """A broken invariant.
+    """An invariant violation.
 
     Attributes:
-        invariant: its name.
+        invariant: the invariant's name.
     """
 
     def __init__(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
@@ -58,17 +58,17 @@ def is_quorum(configuration: Configuration, stores: set[int]) -> bool:
 
 
 FASTEST_CLOCK = 1.005
-"""Highest rate of a monotonic clock in a run (``Faults._clock_rate``)."""
+"""Maximum monotonic clock rate in a run (see ``FaultInjector._skew_clock``)."""
 
 
 class Checks:
-    """The consensus invariants of one run.
+    """Checks the Raft invariants of one run, and passes applied entries on to the other checkers.
 
     Attributes:
-        failure: the first broken invariant. ``after_event`` raises it later, because the code under test could catch
-            an exception that is raised at once.
-        on_leader: called with every node that has won an election.
-        commit_index: the highest index that any node has known to be committed.
+        failure: the first violation. Raising it is deferred to ``after_event``, where the code under test cannot catch
+            it.
+        on_leader: called with each newly elected leader.
+        commit_index: the highest commit index that any node has reached.
     """
 
     def __init__(self, plan: Plan, trace: Trace) -> None:
@@ -84,27 +84,27 @@ class Checks:
         self._leaders: dict[int, int] = {}
         """Term -> store id of its leader."""
         self._votes: dict[tuple[int, int], int] = {}
-        """(Voter, term) -> the candidate that got the vote, according to messages and the voter's disk."""
+        """(Voter, term) -> the candidate voted for, according to messages and the voter's disk."""
         self._sent_term: dict[int, int] = {}
         self._chains: dict[tuple[int, int], bytes] = {}
         """(Index, term) -> hash of the log up to this entry."""
         self._committed: list[bytes] = [b""]
-        """The hash of the log up to each committed entry, by index."""
+        """Index -> hash of the log up to that committed entry."""
         self._committed_in: list[int] = [0]
-        """The term in which a node first knew that an entry is committed, by index."""
+        """Index -> the term in which the entry was first known to be committed."""
         self._outcomes: list[int] = [0]
-        """The result of applying each entry, by index."""
+        """Index -> hash of the entry's replies and effects."""
         self._states: dict[int, str] = {}
-        """The digest of the state after each entry for which it was computed, by index."""
+        """Index -> state digest, where one was computed."""
 
-    # --- start and end of a node's process --------------------------------------------------------------------------
+    # --- process lifecycle ------------------------------------------------------------------------------------------
 
     def installed(self, machine: Machine) -> None:
-        """Register a new machine, whose store contains entry 1."""
+        """Start tracking a machine's durable state."""
         self._durable[machine.store_id] = machine.durable
 
     def recovered(self, machine: Machine, found: RecoveredLog, newest: int) -> None:
-        """Check what a node recovered from its disk; ``newest`` is the last index of its snapshot, or 0."""
+        """Check a node's recovered log. ``snapshot_index`` is 0 if it has no snapshot."""
         if found.torn_tail is not None:
             self._trace.count("torn tail")
         wrong = machine.durable.came_back(found, newest)
@@ -118,7 +118,7 @@ class Checks:
             )
 
     def begins(self, host: SimulatedNode, found: RecoveredLog) -> None:
-        """Record the log with which a node starts."""
+        """Record a node's log at startup."""
         host.chain = self._covered(host, found.base_index)
         self._extend(host, found.entries)
         self._hosts[host.store_id] = host
@@ -129,7 +129,7 @@ class Checks:
             self._restored(host)
 
     def ends(self, host: SimulatedNode) -> None:
-        """Record that a node's process has ended."""
+        """Stop tracking a node whose process has exited."""
         if self._hosts.get(host.store_id) is host:
             del self._hosts[host.store_id]
             del self._by_process[host.process]
@@ -137,7 +137,7 @@ class Checks:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def installs(self, host: SimulatedNode, index: int) -> None:
-        """Record that a node is about to replace its log by a snapshot."""
+        """Record that a node is about to replace its log with a snapshot."""
         self._trace.count("snapshot installed")
         host.chain = self._covered(host, index)
 
@@ -147,7 +147,7 @@ class Checks:
             self._restored(host)
 
     def _restored(self, host: SimulatedNode) -> None:
-        """Check that the restored state equals the state after applying the same entries one by one."""
+        """Check that restoring the snapshot is equivalent to replaying the log."""
         self.same_state(host)
         try:
             state_invariants.check(host.state)
@@ -196,9 +196,9 @@ class Checks:
             chain.append(link)
 
     def _watch_figure_8(self, host: SimulatedNode, first: int) -> None:
-        """Count entries that are replaced although a majority held them.
+        """Count entries that are overwritten despite being replicated on a majority.
 
-        Because this can happen, a leader may commit only entries of its own term (Raft paper, figure 8).
+        This is why a leader may commit only entries from its own term (Raft paper, figure 8).
         """
         own = self._durable[host.store_id]
         for index in range(first, min(len(host.chain), own.last_index + 1)):
@@ -210,7 +210,7 @@ class Checks:
                 return
 
     def sent(self, host: SimulatedNode, messages: Sequence[Message]) -> None:
-        """Check that a crash cannot lose anything that these outgoing messages promise."""
+        """Check that everything these outgoing messages promise is durable."""
         durable = self._durable[host.store_id]
         on_disk = durable.hard_state.term
         for message in messages:
@@ -222,9 +222,9 @@ class Checks:
                     continue
                 case RequestVote():
                     self._vote(host.name, host.store_id, term, host.store_id)
-                    # This vote request contains the last index of the candidate's log, but the log may be shorter now:
-                    # while the candidate wrote its vote for itself, another node may have been elected and have
-                    # replaced the end of the log. Then the request is too late to win the election, so it is harmless.
+                    # The log may now be shorter than the request claims: while the candidate persisted its own vote, a
+                    # new leader may have truncated it. That is harmless, because the request is then too late to win
+                    # the election.
                     late = on_disk > term or durable.terms[-1] == term
                     self._require_durable(host, late or durable.last_index >= message.last_log_index, message)
                 case RequestVoteReply(granted=True):
@@ -281,8 +281,8 @@ class Checks:
         self._require_complete(host)
 
     def _require_complete(self, host: SimulatedNode) -> None:
-        # The leader must have all entries that were committed in earlier terms. A leader of a later term may already
-        # have committed entries, if this node received its votes late.
+        # Only entries committed in earlier terms count. If this node's votes arrived late, a later term's leader may
+        # already have committed more.
         at = self.commit_index
         while self._committed_in[at] >= host.raw.state.term:
             at -= 1
@@ -292,7 +292,7 @@ class Checks:
     # --- after every event ------------------------------------------------------------------------------------------
 
     def after_event(self, process: Process | None) -> None:
-        """Check the node that has just run, and raise the first broken invariant."""
+        """Check the node that just ran, and raise the first violation."""
         if process is not None and not process.fenced:
             self._look(process)
         if self.failure is not None:
@@ -336,13 +336,13 @@ class Checks:
         host.seen_commit = max(host.seen_commit, index)
 
     def _commit(self, host: SimulatedNode, at: int, link: bytes) -> None:
-        """Check an entry when the first node learns that it is committed."""
+        """Check a newly committed entry."""
         self._committed.append(link)
         self._committed_in.append(host.raw.state.term)
         term = host.raw.state.log.term(at) or 0
         self.commit_index = at
         holders = {store for store, durable in self._durable.items() if durable.has(at, term)}
-        # The node may have applied a membership change in the same event. So the old or the new quorum is enough.
+        # The same event may have applied a membership change, so accept either the old or the new quorum.
         used = (host.raw.state.configuration, host.seen_configuration)
         if not any(is_quorum(configuration, holders) for configuration in used):
             self.fail(
@@ -387,7 +387,7 @@ class Checks:
             self.fail("SameApply", f"{host.name} has another state than other nodes after entry {index}")
 
     def same_snapshot(self, name: str, index: int, body: bytes) -> None:
-        """Check that a snapshot contains the state that all nodes have after the same entry."""
+        """Check that a snapshot matches every node's state at its index."""
         digest = state_invariants.digest_of([body])
         if self._states.setdefault(index, digest) != digest:
             self.fail(
@@ -421,7 +421,7 @@ class Checks:
             self.fail("StateInvariants", str(error), error)
 
     def fail(self, invariant: str, what: str, cause: BaseException | None = None) -> None:
-        """Record a broken invariant; only the first one is kept."""
+        """Record a violation. Only the first is kept."""
         if self.failure is None:
             self.failure = Violation(invariant, what, cause)
             self._trace.say(f"VIOLATION {invariant}")

@@ -1,7 +1,7 @@
-"""Simulated clients that submit, cancel and read, retry under the same request id, and record every answer.
+"""Simulated clients that submit, cancel and read, retry with the same request id, and record every reply.
 
-A real client sends the age of a request id, for example 200 ms. From that, ``raftd.services.scheduler.service``
-computes the cluster time at which the id was created. Here, the simulated client computes this time itself.
+A real client sends a request id's age, which ``raftd.services.scheduler.service`` converts to a creation time on the
+cluster clock. Simulated clients do that conversion themselves.
 """
 
 from __future__ import annotations
@@ -69,12 +69,7 @@ NEEDS = (
 
 
 class Client:
-    """A simulated client that sends random requests.
-
-    Args:
-        world: the run to which it belongs.
-        number: its number.
-    """
+    """Sends random requests to a simulated cluster."""
 
     def __init__(self, world: SimulatedWorld, number: int) -> None:
         self._world = world
@@ -82,13 +77,13 @@ class Client:
         self._random = Random(f"{world.plan.seed}/client/{number}")
         self._made = 0
         self._born_s: dict[str, float] = {}
-        """Creation time of the request ids whose age the client sends."""
+        """Request id -> creation time, for ids that are sent with their age."""
         self._target = self._random.choice(world.store_ids)
         self._accepted: list[tuple[Submit | SubmitGraph | Retry, Accepted]] = []
         self._term_read = 0
 
     async def run(self, until_s: float) -> None:
-        """Send requests until this time, then retry unanswered requests until they are answered."""
+        """Send requests until the deadline, then wait for those still in flight."""
         under_way: list[asyncio.Task[None]] = []
         while self._world.loop.time() < until_s:
             await sleep(self._random.expovariate(4.0))
@@ -117,7 +112,7 @@ class Client:
             await self._again()
 
     async def _order_something(self) -> None:
-        """Send a request that involves dependencies, delays, requirements, purges or several slots."""
+        """Submit a task graph, retry a task or purge finished tasks."""
         what = self._random.randrange(10)
         if what < 6:
             await self._submit(self._new_graph())
@@ -132,7 +127,7 @@ class Client:
             await self._propose(self._new_purge(), patient=False)
 
     async def _steer_something(self) -> None:
-        """Pause, retry or continue a recent job, or submit an array or a schedule."""
+        """Pause, retry or build on a recent job, or submit a job array or a schedule."""
         random = self._random
         jobs = [(answer.job_id, answer.task_ids) for _, answer in self._accepted if answer.job_id]
         what = random.randrange(12)
@@ -166,14 +161,14 @@ class Client:
         await self._submit(Submit(self._new_id(), request_digest(spec, array, after), 0, spec, array, after))
 
     async def _pause(self, command: SetPaused) -> None:
-        """Pause work, and mostly resume it soon. The steward resumes the rest at the end."""
+        """Pause tasks, and usually resume them soon. ``SettingsOperator`` resumes the rest after the faults stop."""
         await self._propose(command)
         if self._random.random() < 0.8:
             await sleep(self._random.choice((0.0, 0.2, 1.5)))
             await self._propose(replace(command, paused=False))
 
     async def _schedule(self) -> None:
-        """Submit a schedule that runs every second, or replace one. Try and pause some of them."""
+        """Submit or replace a schedule that fires every second. Sometimes pause it or trigger it manually."""
         spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0, name="tick")
         date_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
         schedule = Schedule(last_date_ms=date_ms, next_date_ms=date_ms + 1000)
@@ -233,7 +228,7 @@ class Client:
         )
 
     def _new_after(self) -> tuple[Dependency, ...]:
-        """Choose dependencies among accepted tasks, mostly recent ones."""
+        """Choose dependencies among recently accepted tasks."""
         random, known = self._random, self._accepted[-6:]
         made: list[Dependency] = []
         for _, answer in random.sample(known, random.randrange(len(known) + 1)):
@@ -249,7 +244,7 @@ class Client:
         request_id, count = self._new_id(), random.randrange(1, 7)
         tasks = []
         for position in range(count):
-            # Sometimes a task depends on a later one or on itself, which may be a cycle.
+            # Occasionally allow forward edges and self-edges, which may form a cycle.
             limit = count if random.random() < 0.08 else position
             before = random.sample(range(limit), random.randrange(min(limit, 3) + 1))
             edges = tuple(GraphEdge(one, random.choice((Condition.OK, Condition.ANY))) for one in before)
@@ -277,7 +272,7 @@ class Client:
             self._accepted.append((command, reply))
 
     async def _submit_similar(self) -> None:
-        """Send submissions that the leader merges. One of them may have been accepted before, alone or merged."""
+        """Send submissions that the leader can merge. One may duplicate an earlier submission, merged or not."""
         random = self._random
         known = [one for one, _ in self._accepted if isinstance(one, Submit)]
         first = random.choice(known) if known and random.random() < 0.3 else self._new_submission()
@@ -295,10 +290,7 @@ class Client:
             self._note(command, reply)
 
     async def _again(self) -> None:
-        """Repeat a request, or send a different one under its id.
-
-        The repeated request must get the same answer; the different one must be refused.
-        """
+        """Resend a request, expecting the same reply, or reuse its id for a different one, expecting a rejection."""
         command, answer = self._random.choice(self._accepted)
         if self._random.random() < 0.3:
             reply = await self._propose(self._other(command))
@@ -320,7 +312,7 @@ class Client:
                 )
 
     def _other(self, command: Submit | SubmitGraph | Retry) -> Submit:
-        """Return a different request with the same id: another task, or the same task with other dependencies."""
+        """Return a request with the same id but a different task or different dependencies."""
         spec = TaskSpec(kind="noop", name="another")
         after: tuple[Dependency, ...] = ()
         array: ArraySpec | None = None
@@ -347,7 +339,7 @@ class Client:
             return await host.node.read_barrier(timeout=CALL_TIMEOUT_S), host.raw.state.term
 
         try:
-            # Any node may be asked. Old leaders matter most, because they may not know yet that they were replaced.
+            # Pick any node. Deposed leaders matter most, because they may still believe that they lead.
             answer: tuple[int, int] | None = await self._world.network.call(
                 self._random.choice(self._world.store_ids), work, CALL_TIMEOUT_S
             )
@@ -360,13 +352,13 @@ class Client:
             self._term_read = max(term, self._term_read)
             self._told(lambda: ledger.read(floor, index))
 
-    # Calls and retries.
+    # RPCs and retries.
 
     async def _propose(self, command: Command, *, patient: bool = True) -> Reply | None:
-        """Send the command until it is answered, under the same request id; return None if the client gives up.
+        """Resend the command until a reply arrives. Return None if the client gives up.
 
         Args:
-            patient: whether to retry after a temporary refusal.
+            retry_rejections: whether to also retry after a retryable rejection.
         """
         longest_s = 0.6
         while (replies := await self._ask(partial(self._propose_on, [command]))) is not None:
@@ -391,9 +383,9 @@ class Client:
         return split_replies(await host.node.propose(merge_submits(requests), timeout=CALL_TIMEOUT_S))
 
     async def _with_stored_payload(self, request: Submit, host: SimulatedNode) -> Submit:
-        """Store some large payloads as blobs, as ``raftd.services.scheduler.submissions`` does with all of them.
+        """Offload some large payloads to blobs; ``raftd.services.scheduler.submissions`` offloads all of them.
 
-        The others stay in the log, because only large entries fill segments and span sectors.
+        The rest stay in the log, because only large entries fill segments and span sectors.
         """
         if not host.node.is_leader or request.digest[0] >= 256 * self._world.plan.blobs:
             return request
@@ -405,7 +397,7 @@ class Client:
     def _aged(
         self, command: Submit | SubmitGraph | Retry, host: SimulatedNode
     ) -> Submit | SubmitGraph | Retry:
-        """Return the request as the node proposes it: with the cluster time at which the request id was created."""
+        """Stamp the request with its id's creation time on the cluster clock, as the node would."""
         born_s = self._born_s.get(command.request_id)
         if born_s is None:
             return command
@@ -415,8 +407,8 @@ class Client:
         )
 
     async def _ask(self, work: Callable[[Host], Awaitable[T]], tries: int = 1_000_000) -> T | None:
-        # Back off like the SDK. Otherwise clients can send requests faster than a node with a slow log can write them.
-        # The queue would then grow until every request times out before it is written.
+        # Back off like the SDK. Otherwise clients could outpace a node with a slow log, and its queue would grow until
+        # every request timed out before being written.
         world, longest_s = self._world, 0.3
         for _ in range(tries):
             if world.clients_stopped:
@@ -438,7 +430,7 @@ class Client:
         return None
 
     def _follow(self, _error: RaftdError) -> None:
-        """Switch to the leader that the current node knows. If it knows none, switch to a random node."""
+        """Switch to the current node's leader, or to a random node if it has none."""
         host = self._world.machines[self._target - 1].host
         leader = 0 if host is None else host.node.leader
         self._target = leader or self._random.choice(self._world.store_ids)

@@ -1,4 +1,4 @@
-"""Clocks of a simulated machine: they run at their own rate, and the wall clock may jump."""
+"""Simulated clocks with drift and wall clock jumps."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class MachineClock:
-    """The clocks of one machine (``raftd.node.clock.Clock``).
+    """One machine's clocks (implements ``raftd.node.clock.Clock``).
 
     Args:
         now_s: returns the simulated time.
-        start_ms: initial value of its monotonic clock.
-        wall_off_ms: error of its wall clock.
+        start_ms: initial monotonic time.
+        wall_offset_ms: wall clock error.
     """
 
     def __init__(self, now_s: Callable[[], float], start_ms: int, wall_off_ms: int) -> None:
@@ -25,13 +25,12 @@ class MachineClock:
         self.wall_off_ms = wall_off_ms
 
     def set_rate(self, rate: float) -> None:
-        """Run at this rate from now on; above 1 the clock is fast."""
+        """Set the clock rate; above 1, the clock runs fast."""
         self._start_ms += (self._now_s() - self._since_s) * 1000 * self.rate
         self._since_s = self._now_s()
         self.rate = rate
 
     def monotonic_ms(self) -> int:
-        """Return the monotonic time, which never goes back."""
         return int(self._start_ms + (self._now_s() - self._since_s) * 1000 * self.rate)
 
     def boottime_ms(self) -> int:
@@ -39,7 +38,7 @@ class MachineClock:
         return self.monotonic_ms()
 
     def wall_ms(self) -> int:
-        """Return the wall clock time, which may be wrong and may jump."""
+        """Return the wall-clock time, which may be skewed and may jump."""
         return EPOCH_MS + int(self._now_s() * 1000) + self.wall_off_ms
 
     def until_s(self, monotonic_ms: int) -> float:

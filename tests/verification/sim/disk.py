@@ -1,10 +1,9 @@
-"""Simulated disk with crashes, torn writes, errors and corruption, for the ``FileSystem`` of ``raftd.storage``.
+"""Simulated ``FileSystem`` for ``raftd.storage``, with crashes, torn writes, I/O errors and corruption.
 
-The disk keeps two images. The *volatile* one is what a running process reads. The *durable* one is what certainly
-survives a crash. Writes are pending, in 512-byte sectors, until the file is synced; changes of names are pending until
-their directory is synced. A crash decides for each pending sector independently whether it reached the medium, so
-sectors can arrive in any order. Of the pending changes of a directory, a crash keeps the first ones and loses the rest,
-as with a journaling file system.
+The disk keeps two images: a running process reads the *volatile* one, and the *durable* one is guaranteed to survive a
+crash. Writes are pending, in 512-byte sectors, until the file is synced; directory operations are pending until the
+directory is synced. In a crash, each pending sector survives independently, so writes can be reordered. Only a prefix
+of a directory's pending operations survives, as in a journaling file system.
 """
 
 from __future__ import annotations
@@ -22,36 +21,36 @@ from raftd.base.filesystem import LockHeld
 SECTOR = 512
 
 Choose = Callable[[int], bool]
-"""Decides whether an unsynced sector reached the medium. Called for each sector, with the numbers 0, 1, 2, ..."""
+"""Decides whether an unsynced sector survives a crash. Called with 0, 1, 2, ... for successive sectors."""
 
 
 class SimulatedCrash(BaseException):
-    """The machine stopped here. Not an ``Exception``, so that the code under test does not catch it."""
+    """An injected crash. Not an ``Exception``, so that the code under test does not catch it."""
 
 
 @dataclass(slots=True)
 class Inode:
-    """Contents of a file: the volatile bytes and the durable bytes."""
+    """A file's volatile and durable contents."""
 
     volatile: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
     pending: dict[int, bytes] = field(default_factory=dict)
-    """Sector number -> the contents that it has if the write reached the medium."""
+    """Sector number -> unsynced contents."""
     number: int = 0
 
 
 @dataclass(slots=True)
 class Directory:
-    """Names -> inodes or directories; ``pending`` lists the changes that are not durable yet, oldest first."""
+    """Maps names to inodes or subdirectories. ``pending`` lists the unsynced changes, oldest first."""
 
     volatile: dict[str, Inode | Directory] = field(default_factory=dict)
     durable: dict[str, Inode | Directory] = field(default_factory=dict)
     pending: list[tuple[tuple[str, Inode | Directory | None], ...]] = field(default_factory=list)
-    """Each change maps names to their new targets, None for a removed name; a rename changes two names at once."""
+    """Each change maps names to new targets, or to None for a removal. A rename changes two names atomically."""
 
 
 class SimulatedFile:
-    """An open file of a ``SimulatedDisk``."""
+    """A writable file on a ``SimulatedDisk``."""
 
     def __init__(self, disk: SimulatedDisk, path: str, inode: Inode) -> None:
         self._disk = disk
@@ -67,8 +66,7 @@ class SimulatedFile:
         try:
             self._disk._step("sync", self._path)
         except OSError:
-            # Like Linux after a failed sync: the pages are marked clean although they did not reach the medium, and
-            # the next sync succeeds.
+            # Like Linux after a failed fsync: the unwritten pages are marked clean, and the next fsync succeeds.
             self._inode.pending.clear()
             raise
         inode = self._inode
@@ -80,7 +78,7 @@ class SimulatedFile:
 
 
 class SimulatedReadableFile:
-    """A file of a ``SimulatedDisk`` that is open for reading; it stays readable after its name is removed."""
+    """A read-only file on a ``SimulatedDisk``. It stays readable after being unlinked."""
 
     def __init__(self, disk: SimulatedDisk, inode: Inode) -> None:
         self._disk = disk
@@ -96,7 +94,7 @@ class SimulatedReadableFile:
 
 
 class SimulatedLock:
-    """A lock of a ``SimulatedDisk``; a crash releases it."""
+    """A file lock on a ``SimulatedDisk``, released by a crash."""
 
     def __init__(self, disk: SimulatedDisk, path: str) -> None:
         self._disk = disk
@@ -107,16 +105,16 @@ class SimulatedLock:
 
 
 class SimulatedDisk:
-    """The disk of one machine.
+    """One machine's disk.
 
     Attributes:
-        step_count: number of steps requested so far. A step is a write, a sync or a change of a name.
-        crash_at: the machine stops before this step, counted from 0; None for never.
-        fail_at: steps that fail, and their errno.
+        step_count: steps requested so far. A step is a write, a sync or a directory operation.
+        crash_at: crash before this zero-based step; None for never.
+        fail_at: step -> errno to fail with.
         fail_on: called for every step with (operation, path); returns the errno to fail with, or 0.
         is_unreadable: called for every ``pread`` with its offset; returns whether it fails.
         trace: every step, for error messages.
-        free_bytes: free space; None for no limit. Removing a file frees its space at once.
+        free_bytes: free space; None for no limit. Unlinking a file frees its space immediately.
     """
 
     def __init__(self) -> None:
@@ -130,7 +128,7 @@ class SimulatedDisk:
         self.free_bytes: int | None = None
         self.locks: set[str] = set()
 
-    # Operations that the code under test calls.
+    # Methods of ``FileSystem``.
 
     def create(self, path: str) -> SimulatedFile:
         directory, name = self._parent(path)
@@ -184,7 +182,7 @@ class SimulatedDisk:
         self._change(directory, (name, None))
 
     def inode(self, path: str) -> FileInode:
-        """Return the number that a file got when it was created. That of a directory is derived from its path."""
+        """Return the inode number: assigned at creation for a file, derived from the path for a directory."""
         directory, name = self._parent(path)
         found = directory.volatile.get(name)
         return FileInode(found.number if isinstance(found, Inode) else crc32(path.encode()), 0)
@@ -208,20 +206,20 @@ class SimulatedDisk:
         self.locks.add(path)
         return SimulatedLock(self, path)
 
-    # Operations that only tests call: faults, and changes that are durable at once.
+    # Test-only operations: fault injection and immediately durable changes.
 
     def power_off(self, choose: Choose = lambda _: False, names: Callable[[int], int] = lambda _: 0) -> None:
-        """Stop the machine and start it again.
+        """Simulate a power failure and a reboot.
 
         Args:
-            choose: decides which unsynced sectors reached the medium.
-            names: called for each directory with the number of unsynced changes of its file names (files that were
-                created, renamed or removed). Returns how many of these changes survive.
+            choose: decides which unsynced sectors survive.
+            names: called with each directory's number of unsynced operations (create, rename, unlink); returns how many
+                survive.
         """
         before = self._used_bytes()
         self._settle(self.root, choose, names, [0])
         if self.free_bytes is not None:
-            # The crash may have undone the creation or the removal of files, which changes the free space.
+            # The crash may have rolled back file creations or removals.
             self.free_bytes = max(0, self.free_bytes + before - self._used_bytes())
         self._restart()
 
@@ -230,17 +228,17 @@ class SimulatedDisk:
         self._restart()
 
     def pending_sectors(self, path: str = "") -> int:
-        """Return how many sectors are written but not synced, below a path or on the whole disk."""
+        """Return the number of unsynced sectors under a path, by default on the whole disk."""
         return sum(len(inode.pending) for inode in self._inodes(self._directory(path)))
 
     def flip_bit(self, path: str, bit: int) -> None:
-        """Flip one bit of a file on the medium."""
+        """Durably flip one bit of a file."""
         inode = self._inode(path)
         for image in (inode.volatile, inode.durable):
             image[bit // 8] ^= 1 << (bit % 8)
 
     def overwrite(self, path: str, data: bytes, offset: int) -> None:
-        """Overwrite bytes on the medium, like a misdirected write or a lost sector."""
+        """Durably overwrite bytes, like a misdirected write or a lost sector."""
         inode = self._inode(path)
         for image in (inode.volatile, inode.durable):
             image[offset : offset + len(data)] = data

@@ -1,7 +1,7 @@
-"""Simulated slot processes, and the supervisor that starts and kills them.
+"""Simulated slot processes and their supervisor.
 
-They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real
-``SlotPool``. An attempt only takes time, and returns blobs.
+They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real ``SlotPool``.
+An attempt only consumes time and returns blobs.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ KINDS = ("fail", "noop", "python", "sleep")
 LONGEST_S = 2.0
 QUEUE_SIZE = 40
 KILLED = 9
-"""The wait status of a process that SIGKILL has ended."""
+"""Wait status of a process killed by SIGKILL."""
 
 
 class Running:
-    """All attempts that really run in the cluster, even if no node knows about them.
+    """Ground truth: every attempt that is running in the cluster, even if no node knows about it.
 
     Args:
-        one_at_a_time: called if an attempt starts while another attempt of the same task still runs.
+        on_overlap: called if an attempt starts while another attempt of the same task is running.
     """
 
     def __init__(self, one_at_a_time: Callable[[int, str, str], None]) -> None:
@@ -61,22 +61,22 @@ class Running:
         tokens.append(token)
 
     def end(self, task_id: int, token: str) -> None:
-        """Record that an attempt has ended."""
+        """Record that an attempt has finished."""
         self._running[task_id].remove(token)
 
 
 class SlotProcess(FakeProcess):
-    """The process of a slot, and what runs below it.
+    """A slot process and its descendants.
 
     Attributes:
-        index: the slot.
-        serial: the number of the process.
+        index: the slot number.
+        serial: the process's serial number.
         lease_ms, lease_expired: as in ``supervisor.SlotProcess``.
         on_sent: called when there are new frames for ``raftd``.
-        on_begin: called with each attempt that begins, and how many seconds it takes.
-        doom: a moment, and what is called when it comes: "begin" or "end" of the next attempt, or "queue": the queue
-            has several attempts.
-        written: the task whose output is in the pipes; 0 if they are empty.
+        on_begin: called when an attempt starts, with its duration in seconds.
+        failpoint: a trigger and the fault that it injects. Triggers are "begin" or "end" of the next attempt, and
+            "queue" (several attempts are queued).
+        output_task_id: the task whose output is in the pipes; 0 if they are empty.
     """
 
     def __init__(self, supervisor: Supervisor, index: int, serial: int) -> None:
@@ -109,7 +109,7 @@ class SlotProcess(FakeProcess):
         return True
 
     def receive(self, frame: Frame) -> None:
-        """Receive a frame. A stop has an effect when the signal arrives (``terminate``)."""
+        """Receive a frame. A stop request takes effect only when the signal arrives (see ``terminate``)."""
         if isinstance(frame, StopRequest):
             self._stops.add(frame.token)
         elif isinstance(frame, BlobResponse):
@@ -121,7 +121,7 @@ class SlotProcess(FakeProcess):
             self._wake()
 
     def race(self) -> None:
-        """Maybe end an attempt and begin the next one, while ``raftd`` takes back the queue."""
+        """Randomly advance to the next attempt while ``raftd`` is draining the queue."""
         if self._random.random() < 0.3:
             self._supervisor.trace.count("slot went on while its queue was taken back")
             if self.running is not None:
@@ -132,24 +132,24 @@ class SlotProcess(FakeProcess):
     # --- called by the supervisor -----------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Tell ``raftd`` that the process accepts attempts."""
+        """Report readiness to ``raftd``."""
         if not self.is_dead:
             self.frames.append(SlotReady(b""))
             self.on_sent()
 
     def terminate(self) -> None:
-        """Handle SIGTERM: stop the running attempt if ``raftd`` has asked for that. Some attempts ignore it."""
+        """Handle SIGTERM: stop the running attempt if ``raftd`` requested it. Some attempts ignore the signal."""
         request = self.running
         if request is not None and request.token in self._stops and self._random.random() < 0.9:
             self._supervisor.later(self._random.random() * 0.3, self._finish, request, "stopped")
 
     def kill(self) -> None:
-        """End everything."""
+        """Kill the process and its running attempt."""
         self._record_end()
         self.die()
 
     def end_interpreter(self) -> None:
-        """End the process that takes the attempts. The slot waits until ``raftd`` has handled that."""
+        """Kill only the interpreter. The slot blocks until ``raftd`` has handled the crash."""
         if not self.is_dead and not self.is_blocked:
             self._supervisor.trace.count("interpreter died")
             self._record_end()
@@ -186,7 +186,7 @@ class SlotProcess(FakeProcess):
         self._meet_doom("begin")
 
     def _finish(self, request: RunRequest, outcome: Outcome = "succeeded") -> None:
-        """End an attempt, unless it has ended already."""
+        """Finish an attempt if it is still running."""
         if self.running is not request:
             return
         random = self._random
@@ -218,7 +218,7 @@ class SlotProcess(FakeProcess):
         self._begin_next()
 
     def _file_name(self, request: RunRequest) -> str:
-        """Choose a file for ``content_of``. Some attempts store the same bytes as earlier ones."""
+        """Choose a file name for ``file_content``. Names can repeat, which produces duplicate blobs."""
         return self._random.choice(("small", "small", "large")) + self._random.choice(
             ("", request.token, request.token)
         )
@@ -234,15 +234,15 @@ class SlotProcess(FakeProcess):
 
 
 class Supervisor:
-    """The parent process of the slots on a machine (``raftd.executor.slot_pool.SlotControl``).
+    """Parent process of a machine's slots (implements ``raftd.executor.slot_pool.SlotControl``).
 
-    It kills all slots when the lease expires or ``raftd`` ends. In reality each ``raftd`` starts its own supervisor,
-    which waits until everything is dead that an earlier one has started.
+    It kills all slots when the lease expires or ``raftd`` exits. In production, each ``raftd`` starts its own
+    supervisor, which waits for its predecessor's processes to die.
 
     Attributes:
-        late_s: how late it kills slots; less than the safety margin of leases.
+        kill_delay_s: extra delay before killing a slot; less than the lease safety margin.
         blobs: see ``Plan``.
-        missing_module: if it is not empty, all tasks of the kind python fail for lack of it.
+        missing_module: if set, every Python task fails because this module is missing.
     """
 
     def __init__(
@@ -256,8 +256,8 @@ class Supervisor:
         self.running = running
         self.trace = trace
         self._loop = loop
-        self._pool: SimulatedPool | None = None  # that of the raftd which it serves
-        self._slots: dict[int, SlotProcess] = {}  # all processes whose end was not reported
+        self._pool: SimulatedPool | None = None  # the connected raftd's pool
+        self._slots: dict[int, SlotProcess] = {}  # processes whose exit has not been reported
         self._wanted: set[int] = set()
         self._serial = 0
         self._deadline_ms = 0  # 0 if there is no lease
@@ -270,7 +270,7 @@ class Supervisor:
     # --- raftd ------------------------------------------------------------------------------------------------------
 
     async def connect(self, pool: SimulatedPool, slot_count: int) -> None:
-        """Start slots for a new process of ``raftd``, when those of the previous one are dead."""
+        """Start slots for a new ``raftd`` process, once its predecessor's slots are dead."""
         while self._pool is not None:
             await sleep(0.01)
         self._pool = pool
@@ -280,7 +280,7 @@ class Supervisor:
             self._spawn(index)
 
     def disconnect(self, pool: SimulatedPool) -> None:
-        """Kill all slots, because their ``raftd`` has ended."""
+        """Kill all slots because their ``raftd`` has exited."""
         if self._pool is pool:
             for process in self._slots.values():
                 process.kill()
@@ -288,7 +288,7 @@ class Supervisor:
             self._pool = None
 
     def set_lease(self, deadline_ms: int) -> None:
-        """Kill all slots without a lease of their own at this time."""
+        """Set the deadline for killing all slots that have no lease of their own."""
         if self._is_connected():
             self._deadline_ms = deadline_ms
             for process in self._slots.values():
@@ -334,7 +334,7 @@ class Supervisor:
     # --- slots ------------------------------------------------------------------------------------------------------
 
     def break_one(self) -> None:
-        """Kill a slot or only its interpreter, now or at a moment that would be rare by chance."""
+        """Kill a slot or only its interpreter, now or at a failpoint that random timing would rarely hit."""
         alive = [process for process in self._slots.values() if not process.is_dead]
         busy = [process for process in alive if process.running is not None]
         if not alive:
@@ -374,7 +374,7 @@ class Supervisor:
         return [process for process in self._slots.values() if process.lease_expired and not process.is_dead]
 
     def _start_timer(self) -> None:
-        """Wait for the next deadline."""
+        """Arm the timer for the next lease deadline."""
         if self._timer is not None:
             self._timer.cancel()
         deadlines_ms = [process.lease_ms for process in self._outlived()]

@@ -1,6 +1,6 @@
-"""Faults of a simulated run: how each kind begins and how it ends.
+"""Fault injection for the simulator.
 
-Each kind has one method, and ``run`` calls them at random times. ``calm`` must undo everything that a fault changes.
+Each fault type has a method, which ``run`` calls at random times. ``heal`` must undo the effects of every fault.
 """
 
 from __future__ import annotations
@@ -27,15 +27,14 @@ if TYPE_CHECKING:
 
 
 class Faults:
-    """Injects the faults of a plan."""
+    """Injects a plan's faults."""
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/faults")
         self._under_way: set[asyncio.Task[None]] = set()
         self._leader_to_stop: tuple[SimulatedNode, int, Callable[[], None]] | None = None
-        """A leader to stop, the number of acknowledgements that it may still receive, and the function that stops it.
-        """
+        """(Leader, acknowledgements that it may still receive, function that stops it)."""
         self._kinds: dict[str, Callable[[], None]] = {
             "blackout": self._blackout,
             "clock rate": self._clock_rate,
@@ -65,10 +64,10 @@ class Faults:
             "unreadable blobs": self._fail_blob_reads,
             "wall jump": self._wall_jump,
         }
-        """Faults that happen at one moment. The other kinds last for the whole run."""
+        """One-shot faults. The other types stay active for the whole run."""
 
     async def run(self, until_s: float) -> None:
-        """Inject faults at random moments until this time."""
+        """Inject faults at random times until the deadline."""
         world, random = self._world, self._random
         self._conditions()
         kinds = [kind for kind in world.plan.faults if kind in self._kinds]
@@ -92,7 +91,7 @@ class Faults:
         task.add_done_callback(self._under_way.discard)
 
     def calm(self) -> None:
-        """End all faults and start every node that can start."""
+        """Clear all faults and restart every node that can start."""
         world = self._world
         world.checks.on_leader = lambda _: None
         self._leader_to_stop = None
@@ -113,7 +112,7 @@ class Faults:
 
     def _conditions(self) -> None:
         conditions, faults, random = self._world.network.conditions, self._world.plan.faults, self._random
-        # Draw these numbers even if they are not used, so that removing a fault from a plan changes nothing else.
+        # Draw these values even if unused, so that removing a fault from a plan does not shift the random sequence.
         drop, duplicate, late, lose = (random.choice((10, 100)) for _ in range(4))
         conditions.drop = drop if "drop" in faults else 0
         conditions.duplicate = duplicate if "duplicate" in faults else 0
@@ -127,7 +126,7 @@ class Faults:
         return self._random.choice([machine for machine in self._world.machines if not machine.retired])
 
     def _victim(self) -> Machine:
-        """Choose a machine, often the leader's, because faults there have the largest effect."""
+        """Choose a machine, favoring the leader, where faults have the most impact."""
         leaders = [machine for machine in self._world.machines if self._leads(machine)]
         return self._random.choice(leaders) if leaders and self._random.random() < 0.5 else self._machine()
 
@@ -200,7 +199,7 @@ class Faults:
         self._heal_later()
 
     def _cut_from_leader(self) -> None:
-        """Cut one node off from the leader for up to 16 s. It still reaches the others, and can store blobs there."""
+        """Partition a node from the leader for up to 16 s. It can still reach its peers and store blobs on them."""
         network, one = self._world.network, self._machine().store_id
         for leader in [machine.store_id for machine in self._world.machines if self._leads(machine)]:
             if leader != one:
@@ -209,7 +208,7 @@ class Faults:
         self._world.later(self._random.uniform(6, 16), lambda: network.heal_one(one))
 
     def _long_cut(self) -> None:
-        """Cut one node off for 1 to 60 s, often the leader."""
+        """Isolate one node, often the leader, for 1 to 60 s."""
         isolated = self._victim().store_id
         self._isolate(isolated, outgoing_only=self._random.random() < 0.2)
         cut_s = 60 ** self._random.random()
@@ -268,7 +267,7 @@ class Faults:
         self._world.later(self._random.choice((0.1, 0.3, 2.0)), lambda: set_unreadable(False))
 
     def _damage_blob(self) -> None:
-        """Flip a bit in one copy of a blob, or sometimes in all of them."""
+        """Flip a bit in one replica of a blob, or occasionally in all of them."""
         world, random = self._world, self._random
         if not (records := [record for record in world.copies.records if record.holders]):
             return
@@ -281,7 +280,7 @@ class Faults:
                 world.trace.count("blob damaged")
 
     def _lose_disk(self) -> None:
-        """Take a machine away for good, if the cluster is certain to keep its majority."""
+        """Permanently destroy a machine, provided that the cluster keeps its quorum."""
         world, machine = self._world, self._victim()
         if self._random.random() < 0.7 or not world.operator.can_lose(machine.name):
             return
@@ -293,9 +292,9 @@ class Faults:
         world.trace.count("disk lost")
 
     def _damage(self) -> None:
-        """Damage the log of a node that is down: flip a bit, or lose its end.
+        """Power a node off and corrupt its log, by flipping a bit or zeroing the tail.
 
-        Never damage so many nodes that no majority is left.
+        A majority of the nodes is always left intact.
         """
         world, machine = self._world, self._machine()
         hurt = sum(other.damaged for other in world.machines)
@@ -314,9 +313,9 @@ class Faults:
         disk.flip_bit(path, self._random.randrange(used * 8))
 
     def _lose_end(self, disk: SimulatedDisk) -> bool:
-        """Overwrite the end of the log with zeros, including records that the node has acknowledged.
+        """Zero the log's tail, including acknowledged records.
 
-        Return False, and change nothing, if the last segment has no acknowledged records.
+        Return False, without changing anything, if the last segment has no acknowledged records.
         """
         end = read_mark(disk, f"{DATA}/{LOG_END_FILE}")
         path = f"{DATA}/log/{disk.listdir(f'{DATA}/log')[-1]}"
@@ -328,10 +327,9 @@ class Faults:
         return True
 
     def _stop_leader_early(self, host: SimulatedNode) -> None:
-        """Stop a new leader early, which produces diverging logs (Raft paper, figure 8).
+        """Stop a new leader early to produce diverging logs (Raft paper, figure 8).
 
-        The leader stops at once, so that no other node has its entries; or after the first acknowledgements; or at a
-        random time.
+        The leader stops before replicating anything, after its first acknowledgements, or at a random time.
         """
         random = self._random
         when, how = random.choice(("at once", "heard", "later")), random.choice(("kill", "power", "isolate"))
@@ -362,7 +360,7 @@ class Faults:
             self._world.later(random.random() ** 2 * 0.06, end)
 
     def _stop_long_leader(self) -> None:
-        """Stop the current leader. Without this, the first leader that is not disturbed would lead until the end."""
+        """Stop the current leader. Otherwise the first undisturbed leader would stay for the rest of the run."""
         for machine in self._world.machines:
             if machine.host is not None and self._leads(machine):
                 self._stop_leader_early(machine.host)

@@ -1,7 +1,7 @@
-"""Keeps its own record of tasks, slots, tokens and requests, and compares it with the scheduler's state.
+"""Scheduler invariants, checked against an independent model of tasks, slots, fencing tokens and requests.
 
-It also checks the answers to clients. It is simpler than the scheduler and uses only commands, replies and effects.
-It handles each entry of the Raft log once, when the first node applies the entry.
+The model is built only from commands, replies and effects, and processes each log entry once, when the first node
+applies it. Client responses are checked against it too.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Submission = Submit | SubmitGraph | Retry
 
 @dataclass(slots=True)
 class _Booked:
-    """An accepted request, its answer, and the log entry that contains it."""
+    """An accepted request, with its reply and log position."""
 
     answer: Accepted
     content: Submission
@@ -52,7 +52,7 @@ class _Booked:
 
 
 class Ledger:
-    """Expected state of tasks, slots and requests in one run."""
+    """Tracks and checks the expected state of tasks, slots and requests in one run."""
 
     def __init__(self, plan: Plan, trace: Trace) -> None:
         self._plan = plan
@@ -61,30 +61,30 @@ class Ledger:
         self._states: dict[int, TaskState] = {}
         self._counts: Counter[TaskState] = Counter()
         self._returned = 0
-        """How many times tasks have returned to the queue. The limit of the queue does not apply to such tasks."""
+        """Number of requeues. Requeued tasks are exempt from the queue limit."""
         self._tokens: dict[int, FencingToken] = {}
         """Task -> token of its current attempt."""
         self._slots: dict[Slot, FencingToken] = {}
         """Slot -> token of the attempt that occupies it."""
         self._extra: dict[FencingToken, tuple[Slot, ...]] = {}
-        """Attempt -> its slots except the first, if it occupies several."""
+        """Token -> the additional slots of a multi-slot attempt."""
         self._lines: dict[Slot, list[FencingToken]] = {}
-        """Slot -> tokens of the attempts that wait for it, the next one first."""
+        """Slot -> tokens of its prefetched attempts, in order."""
         self._last_token = FencingToken(0, 0)
         self._requests: dict[str, _Booked] = {}
         self._acknowledged: dict[str, Accepted] = {}
         self._seen_index = 0
-        """The highest index that any client has seen, in an answer or in a read."""
+        """The highest index that any client has observed, through a write or a read."""
 
     # Applied entries.
 
     def applied(
         self, entry: Entry, replies: Sequence[Reply], effects: Sequence[object], state: State
     ) -> None:
-        """Record an entry when the first node has applied it.
+        """Record and check an entry the first time it is applied.
 
         Raises:
-            Broken: the scheduler's state differs from the expected one.
+            ModelViolation: the scheduler's state differs from the model.
         """
         for effect in effects:
             match effect:
@@ -170,7 +170,7 @@ class Ledger:
             if self._slots.pop(one, None) != effect.token:
                 raise Broken("TablesPartition", f"{effect.token} frees {one}, but does not occupy it")
         if self._states[effect.task_id] is TaskState.RESERVED:
-            # The task is pending now. If the same log entry also ends the task, a later effect reports that.
+            # If the same entry also finishes the task, a later effect reports that.
             self._move(effect.task_id, TaskState.PENDING)
             self._returned += 1
         if self._tokens.pop(effect.task_id, None) != effect.token:
@@ -225,7 +225,7 @@ class Ledger:
         ):
             if command.outcome is outcome:
                 self._trace.count(name)
-        # The scheduler frees a slot only if the command has the current token of the task.
+        # The scheduler frees a slot only if the command carries the task's current token.
         if command.token not in freed:
             raise Broken(
                 "OnlyCurrentTokenAccepted",
@@ -268,13 +268,13 @@ class Ledger:
         if entry.term != booked.term:
             self._trace.count("dedup hit after failover")
 
-    # Answers to clients.
+    # Client responses.
 
     def acknowledged(self, request_id: str, answer: Accepted) -> None:
-        """Check an acknowledgement that a client has received.
+        """Check an acknowledgement received by a client.
 
         Raises:
-            Broken: the submission was not accepted, or was answered differently before.
+            ModelViolation: the submission was never accepted, or had a different reply before.
         """
         booked = self._requests.get(request_id)
         if booked is None or _plain(booked.answer) != _plain(answer):
@@ -287,18 +287,18 @@ class Ledger:
 
     @property
     def floor(self) -> int:
-        """Return the lowest applied index at which a read that begins now may be answered."""
+        """The lowest applied index at which a read that starts now may be served."""
         return self._seen_index
 
     def read(self, floor: int, applied_index: int) -> None:
-        """Check that the answer to a read is not stale.
+        """Check that a read is not stale.
 
         Args:
-            floor: the lowest allowed value of `applied_index`: the property `floor` at the time when the read began.
-            applied_index: the last entry that the node had applied when it answered.
+            min_read_index: the value of that property when the read started.
+            applied_index: the node's applied index when it served the read.
 
         Raises:
-            Broken: the read is stale.
+            ModelViolation: the read is stale.
         """
         if applied_index < floor:
             raise Broken(
@@ -308,7 +308,7 @@ class Ledger:
         self._seen_index = max(self._seen_index, applied_index)
         self._trace.count("read confirmed")
 
-    # End of the run.
+    # Final checks.
 
     @property
     def acknowledged_count(self) -> int:
@@ -316,10 +316,10 @@ class Ledger:
         return len(self._acknowledged)
 
     def kept(self, state: State) -> None:
-        """Check that this state contains every acknowledged task, and that all of them have ended.
+        """Check that the state contains every acknowledged task that was not purged.
 
         Raises:
-            Broken: a task is missing or has not ended.
+            ModelViolation: a task is missing or in an unexpected state.
         """
         for request_id, answer in self._acknowledged.items():
             record = state.requests.get(request_id)
@@ -337,7 +337,7 @@ class Ledger:
 
 
 def _one_by_one(commands: Sequence[Command]) -> list[Command]:
-    """Return the commands of an entry as if no submissions were merged. The same rules must hold for both."""
+    """Return an entry's commands with merged submissions split up. The same rules must hold for both forms."""
     found: list[Command] = []
     starts = []
     for command in commands:
@@ -358,6 +358,6 @@ def _plain(answer: Accepted) -> tuple[int, int, int | None]:
 
 
 def _content(command: Submission) -> Submission:
-    """Return the submission without the fields that only identify the request, or say where its payload is."""
+    """Return the submission without its digest, creation time and payload location."""
     content = replace(command, digest=b"", created_ms=0)
     return replace(content, payload_holders=()) if isinstance(content, Submit) else content

@@ -1,9 +1,8 @@
 """Event loop with simulated time, and the processes that run on it.
 
-The loop's clock moves only when no callback is ready. A ``Process`` can be paused and killed as a whole.
-
-Every callback has a context that names its process, so one loop can run many processes. Callbacks of a paused process
-are kept, in order, until it resumes; those of a dead process are dropped.
+The clock advances only when no callback is ready. Each callback's context identifies its ``Process``, so one loop can
+run many processes and pause or kill each as a unit. A paused process's callbacks are deferred, in order, until it
+resumes; a dead process's callbacks are dropped.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ NO_PROCESS = contextvars.copy_context()
 NO_PROCESS.run(OWNER.set, None)
 
 LIVELOCK_EVENTS = 20_000
-"""This many callbacks without any time passing count as a livelock."""
+"""Livelock threshold: callbacks without the clock advancing."""
 
 STORM_EVENTS = 60_000
-"""This many callbacks in one simulated second count as a message storm; a busy cluster needs a tenth of it."""
+"""Message storm threshold: callbacks per simulated second. A busy cluster needs a tenth of this."""
 
 _DEATH_DELAY_S = 1e-6
 _THREAD_S = 0.001
@@ -43,11 +42,11 @@ class Livelock(Exception):
 
 
 class Process:
-    """The callbacks and tasks of one process of a node, which run, pause and die together.
+    """A simulated OS process: callbacks and tasks that run, pause and die together.
 
     Attributes:
-        fenced: whether it was killed. Its cleanup code still runs, but has no effect on other processes.
-        paused: its callbacks wait.
+        fenced: whether it was killed. Its cleanup code still runs, but cannot affect other processes.
+        paused: whether its callbacks are deferred.
         context: the context in which its callbacks run.
     """
 
@@ -73,11 +72,11 @@ class Process:
         return self.loop.call_at(self.loop.time() + delay_s, callback, *args, context=self.context)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task of the process."""
+        """Create a task in this process."""
         return self.loop.create_task(work, context=self.context.copy())
 
     def start(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Start a task in this process as soon as possible. Do nothing if the process ends before that."""
+        """Start a supervised task as soon as possible, unless the process is killed first."""
         self.call_soon(self._start, work)
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
@@ -93,7 +92,7 @@ class Process:
                 self.loop.callback_failed(error)
 
     def own(self, task: asyncio.Task[Any]) -> None:
-        """Register a task of this process, so that it is cancelled when the process dies."""
+        """Register a task to be cancelled when the process dies."""
         self._tasks.append(task)
         if len(self._tasks) % _PRUNE_COUNT == 0:
             self._tasks = [task for task in self._tasks if not task.done()]
@@ -103,7 +102,7 @@ class Process:
         self.paused = True
 
     def resume(self) -> None:
-        """Run the callbacks that were kept while the process was paused, and continue."""
+        """Resume the process, running its deferred callbacks first."""
         self.paused = False
         held, self.held = self.held, []
         self.loop.put_first(held)
@@ -126,13 +125,13 @@ class Process:
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """Runs callbacks one after the other, and moves its clock to the next timer when none is ready.
+    """Runs callbacks sequentially, and advances the clock to the next timer when idle.
 
     Attributes:
-        event_count: number of callbacks that have run.
-        after_event: called after each callback, with the simulated process to which the callback belongs, or None.
-        after_thread: called after each function that would run in a thread.
-        callback_failed: called with an exception from a callback, or from a task of ``Process.start``.
+        event_count: number of callbacks run.
+        after_event: called after each callback with its owning process, or None.
+        after_thread: called after each ``run_in_executor`` function.
+        callback_failed: called with any exception from a callback or a ``Process.start`` task.
     """
 
     def __init__(self) -> None:
@@ -185,7 +184,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Call a blocking function a moment later, as a thread of the same process would."""
+        """Simulate a worker thread by calling the function after a short delay."""
         done: asyncio.Future[T] = self.create_future()
         owner = OWNER.get()
 
@@ -256,8 +255,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             self._callbacks.append(heapq.heappop(timers)[2])
 
     def _on_exception(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        # Only exceptions from callbacks count. asyncio also reports failed tasks whose exception was never retrieved.
-        # It does so when it collects garbage, and the simulation does not control when that happens.
+        # Only callback exceptions count. asyncio also reports unretrieved task exceptions, but does so during garbage
+        # collection, which is not deterministic.
         if "handle" in context and "exception" in context:
             self.callback_failed(context["exception"])
 

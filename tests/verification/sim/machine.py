@@ -1,6 +1,6 @@
-"""Simulated machine: its disk, clocks and supervisor, and the node processes that run on it one after the other.
+"""Simulated machine: its disk, clocks and supervisor, and the successive node processes that run on it.
 
-It connects the real parts of a node as ``raftd.app`` does, and starts, stops and kills them.
+The node's real components are wired together as in ``raftd.app``.
 """
 
 from __future__ import annotations
@@ -64,13 +64,13 @@ if TYPE_CHECKING:
 
 
 GRACE_MS = 500
-"""The time between SIGTERM and SIGKILL."""
+"""Grace period between SIGTERM and SIGKILL."""
 STOP_S = 1.5
-"""How long a node that stops waits for its attempts."""
+"""How long a stopping node waits for its attempts."""
 
 
 class WatchedApplier(Applier):
-    """Applies entries like a real node. The checks see every applied entry and its effects."""
+    """The real applier, reporting every applied entry and its effects to the invariant checker."""
 
     def __init__(
         self, host: SimulatedNode, machine: StateMachine, clock: ClusterClock, applied: tuple[int, int]
@@ -95,7 +95,7 @@ class WatchedApplier(Applier):
 
 
 class WatchedFiles:
-    """The snapshot files of a node (``raftd.node.snapshots.SnapshotFiles``). The checks see every new snapshot."""
+    """Implements ``raftd.node.snapshots.SnapshotFiles``, reporting every new snapshot to the invariant checker."""
 
     def __init__(self, host: SimulatedNode, store: Store) -> None:
         self._host = host
@@ -123,7 +123,7 @@ class WatchedFiles:
 
 
 class WatchedStorage(SteppedStorage):
-    """The storage of a node. The checks see every entry that is appended to the log."""
+    """Node storage that reports every appended entry to the invariant checker."""
 
     host: SimulatedNode
 
@@ -154,7 +154,7 @@ class WatchedStorage(SteppedStorage):
 
 
 class SnapshotStream:
-    """Sends snapshots to other nodes, one chunk per call (``raftd.node.snapshots.SnapshotTransport``)."""
+    """Implements ``raftd.node.snapshots.SnapshotTransport``, with one RPC per chunk."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -167,7 +167,7 @@ class SnapshotStream:
 
         other, intake = await network.between(self._host, receiver, begin)
 
-        # If the stream breaks during a write of the receiver, `abort` must wait for the end of that write.
+        # If the stream breaks while the receiver is writing, `abort` must wait for that write.
         one_at_a_time = asyncio.Lock()
 
         async def abort() -> None:
@@ -193,7 +193,7 @@ class SnapshotStream:
 
 
 class Calls:
-    """Asks other members (``raftd.node.protocols.MemberClient``)."""
+    """Implements ``raftd.node.protocols.MemberClient`` over the simulated network."""
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
@@ -230,7 +230,7 @@ class Calls:
 
 
 class SimulatedNode:
-    """One process of a node, from its start to its end (``tests.verification.sim.network.Host``)."""
+    """One node process, from startup to exit (implements ``tests.verification.sim.network.Host``)."""
 
     def __init__(self, machine: Machine, process: Process, directory: DataDirectory) -> None:
         self.machine = machine
@@ -238,7 +238,7 @@ class SimulatedNode:
         self.process = process
         self.directory = directory
         self.chain: list[bytes] = []
-        """The hash of the log up to each entry, by index. The checks maintain it."""
+        """Index -> hash of the log up to that entry. Maintained by the invariant checker."""
         self.first_segment = directory.log.segment_sequence
         self.seen: object = None
         self.seen_commit = 0
@@ -361,7 +361,6 @@ class SimulatedNode:
 
     @property
     def name(self) -> str:
-        """The node's name."""
         return self.machine.name
 
     @property
@@ -370,7 +369,7 @@ class SimulatedNode:
         return self.state_machine.state
 
     def start(self) -> None:
-        """Start the node."""
+        """Start the node and its background tasks."""
         self.storage.start()
         self.node.loop.start(self.leadership, self.snapshots)
         self.world.network.up(self)
@@ -402,7 +401,7 @@ class SimulatedNode:
             self._fatal(error)
 
     async def _stop_executor(self) -> None:
-        """End all attempts and report that, as ``raftd.executor.executor.Executor.stop`` does."""
+        """Stop all attempts and report their outcomes, like ``raftd.executor.executor.Executor.stop``."""
         try:
             async with asyncio.timeout(STOP_S):
                 await self.attach.leave(GRACE_MS)
@@ -446,7 +445,7 @@ class SimulatedNode:
         return network.open_pipe(self, server_id)
 
     async def _elsewhere(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Run a blocking disk operation of the node after a short delay (``raftd.node.snapshots.ThreadRunner``)."""
+        """Run a blocking disk operation after a short delay (implements ``raftd.node.snapshots.ThreadRunner``)."""
         await sleep(self.machine.random.random() * 0.003)
         if self.process.fenced:
             raise ShuttingDown("this process has ended")
@@ -461,7 +460,7 @@ class SimulatedNode:
             self.node.loop.storage_full(full)
 
     def segment_count(self) -> int:
-        """Return the number of log segments that have their final name."""
+        """Return the number of published log segments."""
         names = self.machine.disk.listdir(f"{DATA}/log")
         return sum(parse_segment_name(name) is not None for name in names)
 
@@ -485,7 +484,7 @@ class SimulatedNode:
 
 
 class Machine:
-    """A machine, with everything that survives a restart of its node."""
+    """Everything that survives a node restart."""
 
     def __init__(self, world: SimulatedWorld, store_id: int, *, joins: bool = False) -> None:
         self.world = world
@@ -504,9 +503,9 @@ class Machine:
         self.host: SimulatedNode | None = None
         self.start_count = 0
         self.damaged = False
-        """Whether its disk was damaged, so that the node may refuse to start."""
+        """Whether corruption was injected, in which case the node may refuse to start."""
         self.gone = False
-        """Whether the node refused to start because of its damaged disk. It never starts again."""
+        """Whether the node is permanently down because its disk is corrupt or lost."""
         self.retired = False
         """Whether the node was removed from the cluster."""
         self.slow_ms = (1, 4)
@@ -527,11 +526,11 @@ class Machine:
 
     @property
     def up(self) -> bool:
-        """Whether a node process runs."""
+        """Whether a node process is running."""
         return self.host is not None
 
     def disk_latency_s(self) -> float:
-        """Return how long the next write takes."""
+        """Return the latency of the next write."""
         least, most = self.slow_ms
         takes_s = (least + self.random.random() * (most - least)) / 1000
         if self.on_next_write is not None:
@@ -551,10 +550,10 @@ class Machine:
             return code
         return 0
 
-    # Start.
+    # Startup.
 
     def start(self) -> None:
-        """Start the node, unless it runs already or cannot start."""
+        """Start the node, unless it is already running or cannot start."""
         if self.host is None and not (self.gone or self.retired or self.world.ended):
             self.start_count += 1
             process = Process(self.world.loop, f"{self.name}.{self.start_count}")
@@ -617,7 +616,7 @@ class Machine:
         else:
             self.world.checks.fail("NoFalseDamage", f"a crash was reported as damage: {error.message}")
 
-    # Stop.
+    # Shutdown.
 
     def kill(self, *, power: bool, silently: bool = False) -> None:
         """Kill the process, or cut the machine's power."""
@@ -654,7 +653,7 @@ class Machine:
             self.world.trace.count("unsynced write survived")
 
     def stop(self, back_s: float) -> None:
-        """Ask the node to stop, and start it again this many seconds later."""
+        """Stop the node gracefully, and restart it after the given delay."""
         host = self.host
         if host is not None:
             host.process.start(lambda: self._stop(host, back_s))
@@ -668,7 +667,7 @@ class Machine:
             self.world.later(back_s, self.start)
 
     def fatal(self, host: SimulatedNode, error: BaseException) -> None:
-        """Handle a node that has ended itself after a fatal error."""
+        """Handle a node that exits with a fatal error."""
         self.world.trace.say(f"{self.name} ends itself: {type(error).__name__}")
         if isinstance(error, NotOnTheMedium):
             self.world.checks.fail("DurableBeforeSend", f"{self.name}: {error}", error)

@@ -1,7 +1,7 @@
-"""Simulated network for Raft messages, client calls and executor streams.
+"""Simulated network for Raft messages, RPCs and executor streams.
 
-Raft messages can be delayed, reordered, duplicated, replayed, lost and cut off. Streams and calls behave like
-connections: they deliver everything in order until they break.
+Raft messages can be delayed, reordered, duplicated, replayed, dropped or blocked by a partition. Streams and RPCs
+behave like connections: they deliver everything in order until they break.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BROKEN_S = 0.5
 
 
 class Host(Protocol):
-    """The part of a node's process that the network uses."""
+    """The network's interface to a node process."""
 
     @property
     def store_id(self) -> int:
@@ -34,7 +34,7 @@ class Host(Protocol):
 
     @property
     def process(self) -> Process:
-        """The simulated process of the node."""
+        """The node's simulated process."""
 
     def hear(self, message: Message) -> None:
         """Receive a Raft message."""
@@ -43,23 +43,22 @@ class Host(Protocol):
         """Handle a Raft message that could not be delivered."""
 
     def ended(self, store_id: int) -> None:
-        """Handle the end of another node's process."""
+        """Handle the exit of a peer's process."""
 
     async def serve_attach(self, stream: AttachPipe) -> None:
         """Serve a stream that an executor has opened."""
 
 
 class Conditions:
-    """Current quality of the network, changed by faults.
+    """Current network quality, degraded by faults.
 
     Attributes:
-        least_s: the shortest delay.
-        most_s: the longest delay.
-        drop: lost messages per thousand.
+        min_delay_s, max_delay_s: latency range.
+        drop: dropped messages per thousand.
         duplicate: duplicated messages per thousand.
-        reorder: whether messages can overtake each other.
-        late: messages per thousand that are late by seconds.
-        lose_answers: lost answers to clients per thousand.
+        reorder: whether messages can be reordered.
+        late: messages per thousand that are delayed by seconds.
+        drop_responses: dropped RPC responses per thousand.
     """
 
     def __init__(self) -> None:
@@ -68,7 +67,7 @@ class Conditions:
         self.calm()
 
     def calm(self) -> None:
-        """Restore the conditions of a healthy network."""
+        """Restore a healthy network."""
         self.drop = 0
         self.duplicate = 0
         self.reorder = False
@@ -77,7 +76,7 @@ class Conditions:
 
 
 class Network:
-    """Connects the nodes of one cluster with each other and with their clients."""
+    """Connects a cluster's nodes and clients."""
 
     def __init__(self, loop: SimulatedLoop, random: Random, trace: Trace) -> None:
         self.loop = loop
@@ -96,7 +95,7 @@ class Network:
     # Raft messages.
 
     def send(self, sender: Host, messages: Sequence[Message]) -> None:
-        """Send the messages of a node."""
+        """Send Raft messages, subject to partitions and network conditions."""
         if sender.process.fenced:
             return
         conditions, random = self.conditions, self._random
@@ -113,13 +112,12 @@ class Network:
                 self._carry(message)
 
     def replay(self, count: int) -> None:
-        """Deliver old messages again."""
+        """Redeliver old messages."""
         for message in self._random.sample(self._old, min(count, len(self._old))):
             self._trace.count("replay delivered")
             self.loop.call_later(self._random.random() * 0.05, self._deliver, message, context=NO_PROCESS)
 
     def forget_old(self) -> None:
-        """Forget the old messages that could be replayed."""
         self._old.clear()
 
     def _remember(self, message: Message) -> None:
@@ -160,35 +158,35 @@ class Network:
             self.on_acknowledged(host)
 
     def delay_s(self) -> float:
-        """Return how long the next delivery takes."""
+        """Return the latency of the next delivery."""
         conditions = self.conditions
         return conditions.least_s + self._random.random() * (conditions.most_s - conditions.least_s)
 
     # Partitions.
 
     def cut(self, sender: int, receiver: int) -> None:
-        """Drop everything that the sender sends to the receiver from now on."""
+        """Create a one-way partition from sender to receiver."""
         self.cuts.add((sender, receiver))
 
     def heal(self) -> None:
-        """Reconnect all nodes. End the streams that have lost data, as ``raftd.transport.partitions`` does."""
+        """Heal all partitions, and break streams that lost data, as ``raftd.transport.partitions`` does."""
         self.cuts.clear()
         for pipe in tuple(self._pipes):
             if pipe.swallowed:
                 pipe.fail(Unavailable("the network to this node was cut"))
 
     def heal_one(self, store_id: int) -> None:
-        """Reconnect one node with all others."""
+        """Heal all partitions that involve this node."""
         self.cuts = {cut for cut in self.cuts if store_id not in cut}
         for pipe in tuple(self._pipes):
             if pipe.swallowed and store_id in (pipe.client.store_id, pipe.server.store_id):
                 pipe.fail(Unavailable("the network to this node was cut"))
 
     def drops(self, sender: int, receiver: int) -> bool:
-        """Return whether this direction is cut."""
+        """Return whether this direction is partitioned."""
         return (sender, receiver) in self.cuts
 
-    # Start and end of nodes.
+    # Node lifecycle.
 
     def up(self, host: Host) -> None:
         """Make a node reachable."""
@@ -198,7 +196,7 @@ class Network:
         """Make a node unreachable.
 
         Args:
-            silently: the whole machine is down, so the other nodes do not notice that their connections broke.
+            silently: the whole machine is down, so peers see no connection reset.
         """
         if self.hosts.get(host.store_id) is host:
             del self.hosts[host.store_id]
@@ -215,12 +213,12 @@ class Network:
                 pipe.end_lost(silently)
 
     def _notice_end(self, host: Host, ended: int) -> None:
-        """Let a node notice that the process of another node has ended, unless the network between them is cut."""
+        """Notify a node that a peer's process has exited, unless they are partitioned."""
         if ended not in self.hosts and not self.drops(ended, host.store_id):
             self._trace.count("end of a process noticed")
             host.process.call_soon(host.ended, ended)
 
-    # Client calls.
+    # RPCs.
 
     async def call(
         self,
@@ -230,15 +228,15 @@ class Network:
         *,
         breaks_after_s: float | None = None,
     ) -> T:
-        """Call a node.
+        """Send an RPC to a node.
 
         Args:
-            breaks_after_s: a lost answer breaks the connection after this time; None: never.
+            breaks_after_s: delay after which a lost response breaks the connection; None for never.
 
         Raises:
-            Unavailable: the node was not reached, and the call had no effect.
-            OutcomeUnknown: the node was reached, but its answer was lost.
-            RaftdError: the node's answer.
+            Unavailable: the node was unreachable, and the RPC had no effect.
+            OutcomeUnknown: the node was reached, but its response was lost.
+            RaftdError: the node returned an error.
         """
         await sleep(self.delay_s())
         host = self.hosts.get(store_id)
@@ -267,18 +265,18 @@ class Network:
             self.calls.pop(call, None)
 
     async def between(self, sender: Host, store_id: int, work: Callable[[Host], Awaitable[T]]) -> T:
-        """Call one node from another. The call fails if the network between them is cut.
+        """Send an RPC from one node to another, subject to partitions.
 
         Raises:
-            Unavailable: the node was not reached, or its answer was lost.
-            RaftdError: the node's answer.
+            Unavailable: the node was unreachable, or its response was lost.
+            RaftdError: the node returned an error.
         """
         if sender.process.fenced:
             raise Unavailable("this process has ended")
         if self.drops(sender.store_id, store_id):
             await sleep(BROKEN_S)
             raise Unavailable("the network between them is cut")
-        # If the answer is lost, the call fails after ``BROKEN_S``, like a call over a broken TCP connection.
+        # A lost response fails the RPC after ``RESET_DELAY_S``, like a broken TCP connection.
         result = await self.call(store_id, work, BETWEEN_S, breaks_after_s=BROKEN_S)
         if self.drops(store_id, sender.store_id):
             await sleep(BROKEN_S)
@@ -286,7 +284,7 @@ class Network:
         return result
 
     def loses_answer(self) -> bool:
-        """Decide whether the next answer to a client is lost."""
+        """Decide whether to drop the next RPC response."""
         lost = self._random.randrange(1000) < self.conditions.lose_answers
         if lost:
             self._trace.count("answer lost")
@@ -298,7 +296,7 @@ class Network:
         """Open a stream from an executor to the leader.
 
         Raises:
-            Unavailable: no node listens there.
+            Unavailable: the server is down.
         """
         server = self.hosts.get(server_id)
         if server is None:
@@ -309,7 +307,7 @@ class Network:
         return pipe
 
     def forget_pipe(self, pipe: AttachPipe) -> None:
-        """Forget a stream that both ends know to be closed."""
+        """Stop tracking a closed stream."""
         self._pipes.pop(pipe, None)
 
 
@@ -333,10 +331,10 @@ class _Call:
 
 
 class AttachPipe:
-    """One Attach stream, which connects an executor with the leader.
+    """An Attach stream between an executor and the leader.
 
-    Messages arrive in order until the stream breaks. If a message is lost because the network is cut, no later one
-    arrives, and the stream breaks when the network is repaired.
+    Messages arrive in order. Once a partition drops one, no later message arrives, and the stream breaks when the
+    partition heals.
     """
 
     def __init__(self, network: Network, client: Host, server: Host) -> None:
@@ -381,19 +379,19 @@ class AttachPipe:
         self._carry(False, lambda: self._down.put(message))
 
     def refuse(self, error: RaftdError) -> None:
-        """End the stream with this error, as a leader does."""
+        """Abort the stream from the leader's side."""
         self._carry(False, lambda: self._down.end(error))
 
     # Faults.
 
     def fail(self, error: RaftdError) -> None:
-        """Break the connection and tell both ends."""
+        """Break the connection and notify both ends."""
         self._network.forget_pipe(self)
         self.client.process.call_soon(self._down.end, error)
         self.server.process.call_soon(self._up.end, None)
 
     def end_lost(self, silently: bool) -> None:
-        """End the stream, because one of its two nodes has ended. If ``silently``, the other one is not told."""
+        """Close the stream because one end has exited. Unless ``silently``, notify the other end."""
         self._network.forget_pipe(self)
         if silently or self.swallowed:
             return
@@ -419,7 +417,7 @@ class AttachPipe:
 
 
 class _Inbox(Generic[T]):
-    """Messages that have arrived at one end of a stream."""
+    """Receive buffer for one end of a stream."""
 
     def __init__(self) -> None:
         self.stopped = False
@@ -462,7 +460,7 @@ def _setter(future: asyncio.Future[T], result: T | None, error: RaftdError | Non
 
 
 def line_of(message: Message) -> str:
-    """Return a message as one line of the trace."""
+    """Format a message as a trace line."""
     way = f"{message.sender}>{message.receiver} t{message.term}"
     match message:
         case AppendEntries():

@@ -1,6 +1,6 @@
-"""Simulated operator who changes the members, transfers the leadership and requests snapshots.
+"""Simulated operator that changes membership, transfers leadership and requests snapshots.
 
-Requests go to the current leader. If one is not answered, the operator reads its outcome from the cluster.
+Requests go to the current leader. If a response is lost, the operator reads the outcome from the cluster.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ if TYPE_CHECKING:
     from tests.verification.sim.world import SimulatedWorld
 
 MOST_MACHINES = 9
-"""Highest number of machines in one run, including removed ones."""
+"""Maximum number of machines per run, including removed ones."""
 MOST_VOTERS = 5
 CHANGE_S = 4.0
 
 
 class Operator:
-    """Changes the members, transfers the leadership and requests snapshots during a run."""
+    """Sends random administrative requests during a run."""
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/operator")
         self._busy = False
         self._waiting: list[Machine] = []
-        """Machines that run but are not members yet."""
+        """Machines that are running but have not joined yet."""
         self._being_removed: set[str] = set()
         """Members whose removal was requested."""
 
     async def change_members(self) -> None:
-        """Add, replace or remove a member, unless the last change is still in progress."""
+        """Add, promote, replace or remove a member, unless a change is already in progress."""
         if self._busy:
             return
         self._busy = True
@@ -46,13 +46,13 @@ class Operator:
             self._busy = False
 
     async def transfer(self) -> None:
-        """Transfer the leadership to another node."""
+        """Transfer leadership to a random member."""
         to = self._random.choice(("", *(member.name for member in self._members())))
         if await self._ask(lambda host: host.membership.transfer(to, timeout=CHANGE_S)):
             self._world.trace.count("leadership transferred")
 
     def can_lose(self, name: str) -> bool:
-        """Return whether this is a voter without which the cluster keeps its majority, whatever is under way."""
+        """Return whether this is a voter whose loss leaves a quorum, regardless of pending changes."""
         machines = [machine for machine in self._world.machines if not machine.retired]
         views = {host.state.members for host in self._world.hosts}
         voters = {member.name for member in self._members() if member.standing is Standing.VOTER}
@@ -61,14 +61,14 @@ class Operator:
         return is_settled and not is_joint and name in voters and len(voters - self._being_removed) >= 3
 
     def snapshot(self) -> None:
-        """Have a node take a snapshot."""
+        """Trigger a snapshot on a random node."""
         hosts = self._world.hosts
         if hosts:
             host = self._random.choice(hosts)
             host.process.start(lambda: _take(host))
 
     def retire_non_members(self) -> None:
-        """Switch off the machines that the remaining members have removed from the cluster."""
+        """Shut down the machines that the remaining members have removed."""
         remaining = self._remaining()
         known = {member.store_id for member in _newest(remaining).state.members} if remaining else set()
         for machine in self._world.machines:
@@ -80,7 +80,7 @@ class Operator:
         voters = [member for member in members if member.voter]
         what = random.choice(("add", "add", "replace", "remove", "promote"))
         if what == "remove" and len(voters) > 1:
-            # Without a healthy voter, a cluster that has lost a disk might have no majority.
+            # Remove a member with a lost disk first: removing a healthy voter could cost the quorum.
             lost = [member for member in members if self._world.by_name(member.name).gone]
             await self._remove(random.choice(lost or members))
         elif what == "promote":
@@ -151,8 +151,8 @@ class Operator:
     def _remaining(self) -> list[SimulatedNode]:
         """Return the nodes that have not applied their own removal.
 
-        A removed node may be the only one that knows that its removal is committed. Then it must first tell the others
-        (docs/internals/decisions/raft.md). So it is switched off only when one of the others knows about the removal.
+        A removed node may be the only one to know that its removal is committed, and must then inform its peers
+        (docs/internals/decisions/raft.md). It is therefore shut down only once a peer has applied the removal.
         """
         return [host for host in self._world.hosts if host.store_id not in host.state.removed_stores]
 

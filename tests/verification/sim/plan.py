@@ -1,6 +1,6 @@
-"""Plan of a run, drawn from its seed: cluster size, settings, clients and kinds of faults.
+"""Run parameters derived from a seed: cluster size, settings, clients and fault types.
 
-This module runs nothing. A plan can also be edited, which is how ``campaign.shrink`` makes a failing one smaller.
+Plans are plain data, so ``campaign.shrink`` can edit a failing one to minimize it.
 """
 
 from __future__ import annotations
@@ -47,11 +47,13 @@ FAULTS = (
     "transfer",
     "wall jump",
 )
-"""All kinds of faults that a seed can draw. It draws only some of them, because many kinds at once hide bugs that need
-only a few. The kinds "long cut" and "cut from leader" occur only in runs that concentrate on them."""
+"""Fault types that a seed can enable. Each run uses a subset, because too many faults mask each other.
+
+"long cut" and "cut from leader" occur only in runs that focus on them.
+"""
 
 FAULTS_OF_COPIES = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
-"""The faults of runs with the focus "lost copies"."""
+"""Fault types for the "lost copies" focus."""
 
 FOCUSES = (
     "",
@@ -65,9 +67,9 @@ FOCUSES = (
     "long attempts",
     "late reports",
 )
-"""Most seeds concentrate on one kind of problem and have few other faults.
+"""Most seeds focus on one scenario and enable few other faults.
 
-Some bugs need many events of one kind in a row. Plans that mix all kinds of faults almost never have them.
+Some bugs need a long sequence of similar events, which a mix of all fault types almost never produces.
 """
 
 
@@ -76,19 +78,20 @@ class Plan:
     """Parameters of one run.
 
     Attributes:
-        faults: the kinds of faults that happen.
-        fault_s: how long faults happen, in simulated seconds.
-        every_s: the mean time between two faults.
-        outstanding: concurrent requests of one client.
+        faults: enabled fault types.
+        fault_s: duration of fault injection, in simulated seconds.
+        fault_interval_s: mean time between faults.
+        outstanding: concurrent requests per client.
         payload_bytes: payload size of a large task.
-        longest_ms: the longest duration of a task.
-        blobs: the probability that an attempt returns a blob, and that it returns a file. With 0, no node copies or
-            deletes blobs.
-        orders: whether clients use dependencies, delays, required labels and several slots, and resubmit or purge ended
-            tasks.
-        shared: whether tasks need memory, GPUs and named limits, and each client is another owner.
-        steers: whether clients pause work, retry jobs, reuse tasks, pair arrays, wait for failures and use schedules.
-        setting_change_every_s: the mean time between two changes of settings by the steward; 0 for no changes.
+        max_task_ms: maximum task duration.
+        blobs: probability that an attempt returns a blob, and that it returns a file. 0 also disables blob repair and
+            garbage collection.
+        constraints: whether clients use dependencies, delays, required labels and multi-slot tasks, and retry or purge
+            finished tasks.
+        shared_resources: whether tasks request memory, GPUs and named limits, with each client as a separate owner.
+        job_control: whether clients pause tasks, retry jobs, reuse tasks, pair arrays, depend on failures and use
+            schedules.
+        settings_interval_s: mean time between changes by ``SettingsOperator``; 0 disables them.
     """
 
     seed: int
@@ -135,11 +138,11 @@ class Plan:
 
     @property
     def election_timeout_s(self) -> float:
-        """The longest election timeout that can be drawn."""
+        """Upper bound of the randomized election timeout."""
         return 2 * self.election_ticks * self.tick_ms / 1000
 
     def raft_config(self, store_id: int, jitter: Callable[[int], int]) -> Config:
-        """Return the configuration of one node's Raft core."""
+        """Return one node's Raft configuration."""
         return Config(
             id=store_id,
             jitter=jitter,
@@ -156,12 +159,12 @@ class Plan:
 
 
 def plan_of(seed: int, focus: str | None = None) -> Plan:
-    """Return the plan of a seed.
+    """Derive a plan from a seed.
 
     Args:
-        focus: one of ``FOCUSES``, or "lost copies"; drawn from the seed if it is not given.
+        focus: one of ``FOCUSES``, or "lost copies"; by default derived from the seed.
     """
-    # One more item in ``FOCUSES`` would change the plans of the seeds that tests name because they once failed.
+    # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
     drawn = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
     return _focused(_drawn(seed), drawn if focus is None else focus)
 
@@ -170,8 +173,8 @@ def _focused(plan: Plan, focus: str) -> Plan:
     random = Random(f"{plan.seed}/lean")
     little = tuple(fault for fault in plan.faults if random.random() < 0.1)
     if focus not in ("short terms", "isolated leaders"):
-        # Let clients use dependencies, labels, several slots and so on in most runs. Some bugs in these features appear
-        # only after many requests.
+        # Enable dependencies, labels, multi-slot tasks and so on in most runs, because some bugs in these features take
+        # many requests to appear.
         plan = _with_orders(plan)
     match focus:
         case "short terms":
@@ -187,7 +190,7 @@ def _focused(plan: Plan, focus: str) -> Plan:
                 max_inflight_messages=1,
             )
         case "isolated leaders":
-            # Mostly without check_quorum, so that an isolated leader does not step down by itself.
+            # Usually disable check_quorum, so that an isolated leader does not step down.
             return replace(
                 plan,
                 faults=tuple(sorted({"isolate leader", "pause", *little})),
@@ -216,7 +219,7 @@ def _focused(plan: Plan, focus: str) -> Plan:
                 kept_entries=random.choice((0, 3)),
             )
         case "long attempts":
-            # An attempt that runs for long has a longer lease than its node. So it can go on while the node is cut off.
+            # A long-running attempt has a longer lease than its node, so it can continue during a partition.
             return replace(
                 plan,
                 faults=tuple(sorted({"long cut", "pause", "transfer", *little})),
@@ -236,13 +239,13 @@ def _focused(plan: Plan, focus: str) -> Plan:
 
 
 def _with_lost_copies(plan: Plan, little: tuple[str, ...]) -> Plan:
-    """Change the members while copies of blobs are destroyed."""
+    """Change membership while blob replicas are being destroyed."""
     faults = tuple(sorted({*FAULTS_OF_COPIES, *little} - {"damage"}))
     return replace(plan, faults=faults, fault_s=14.0, every_s=0.25, clients=1, longest_ms=300, blobs=0.8)
 
 
 def _with_late_reports(plan: Plan, little: tuple[str, ...]) -> Plan:
-    """Make the lease longer than the time for which nodes keep blobs that nothing refers to."""
+    """Make the lease outlast the retention of unreferenced blobs."""
     return replace(
         plan,
         faults=tuple(sorted({"cut from leader", *little})),
@@ -273,7 +276,7 @@ def _drawn(seed: int) -> Plan:
     likely = random.choice((0.15, 0.35, 0.6))
     faults = {fault for fault in FAULTS if random.random() < likely}
     if "members" in faults:
-        # Members change in this run, so the plan cannot know which nodes may be damaged without losing a majority.
+        # With changing membership, the plan cannot know which nodes can be corrupted without losing the quorum.
         faults.discard("damage")
     return Plan(
         seed=seed,
@@ -309,11 +312,10 @@ def _drawn(seed: int) -> Plan:
 
 
 def name_of(store_id: int) -> str:
-    """Return the name of a node."""
     return f"n{store_id}"
 
 
 def genesis_entry(plan: Plan) -> Entry:
-    """Return entry 1, which is the same on every node."""
+    """Return the bootstrap entry, which is identical on every node."""
     members = tuple(Member(name_of(store), store, f"{name_of(store)}:1") for store in plan.voters)
     return Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(Genesis(CLUSTER_ID, 1, members)))

@@ -1,11 +1,11 @@
-"""A second implementation of dependencies, placement and retries, whose results must match the scheduler's state.
+"""Reference model of dependencies, placement and retries, which the scheduler's state must match.
 
-It covers dependencies, delays, queue timeouts, requirements, tasks with several slots, purges, settings and node
-settings. It uses only commands, replies and effects. ``ledger`` checks which attempt holds which slot.
+It also covers delays, queue timeouts, required labels, multi-slot tasks, purges, settings and node eligibility, using
+only commands, replies and effects. Slot occupancy is checked by ``scheduler_invariants``.
 
-Each entry is read twice: first its effects, then its commands with their replies. So a check of one command may already
-see the effects of a later command of the entry. This hides no fault: the leader plans only between entries, so it never
-sees the state in the middle of an entry either.
+Each entry is processed in two passes: effects first, then commands with their replies. A command's check may therefore
+see the effects of later commands in the same entry. This hides no bugs, because the leader plans only between entries
+and never sees intermediate states either.
 """
 
 from __future__ import annotations
@@ -68,10 +68,10 @@ Answered = Sequence[tuple[Command, Reply]]
 
 
 class Broken(AssertionError):
-    """The scheduler's state differs from the expected one.
+    """The scheduler's state differs from the model.
 
     Attributes:
-        invariant: name of the broken invariant.
+        invariant: name of the violated invariant.
     """
 
     def __init__(self, invariant: str, what: str) -> None:
@@ -114,7 +114,7 @@ class _Job:
 
     @property
     def reached_ids(self) -> list[int]:
-        """The tasks that a command for the job changes: all but the reused ones."""
+        """The tasks affected by a job-level command: all except reused ones."""
         return [*self.task_ids, *(task.id for task in self.retries if task.id >= self.task_ids.stop)]
 
 
@@ -141,22 +141,22 @@ class Books:
         self._nodes: dict[str, _Node] = {}
         self._dependents: dict[tuple[bool, int], list[_Task]] = {}
         self._stops: dict[FencingToken, StopReason] = {}
-        # The following fields are only about the current entry, and are cleared before the next one.
+        # Per-entry state, cleared before each entry.
         self._ended: list[_Task] = []
         self._affected: dict[int, _Task] = {}
-        """Tasks whose dependencies must be checked again."""
+        """Tasks whose dependencies need rechecking."""
         self._freed: set[int] = set()
-        """Tasks with an attempt that the log entry has ended."""
+        """Tasks with an attempt that finished in this entry."""
         self._cancelled: list[_Task] = []
-        """Tasks that the log entry has cancelled without ending an attempt."""
+        """Tasks that this entry cancelled without finishing an attempt."""
 
     def applied(
         self, answered: Answered, effects: Sequence[object], cluster_time_ms: int, state: State
     ) -> None:
-        """Record an applied entry and check it.
+        """Record and check an applied entry.
 
         Raises:
-            Broken: the scheduler's state differs from the expected one.
+            ModelViolation: the scheduler's state differs from the model.
         """
         self._now_ms = max(self._now_ms, cluster_time_ms)
         self._ended.clear()
@@ -211,7 +211,7 @@ class Books:
                     pass
 
     def _attempt_ended(self, effect: SlotFreed, command: Vacate | None) -> None:
-        """Count the end of an attempt as a failure, as a crash, or as a return to the queue."""
+        """Charge a finished attempt as a failure, a crash or a penalty-free requeue."""
         task = self._tasks[effect.task_id]
         self._freed.add(task.id)
         stop = self._stops.pop(effect.token, None)
@@ -305,7 +305,7 @@ class Books:
             self._operator_command(command, reply)
 
     def _operator_command(self, command: Command, reply: Reply) -> None:
-        """Record a command of an operator, or the registration of a node."""
+        """Record an operator command or a node registration."""
         match command:
             case RegisterNode() if isinstance(reply, Registered):
                 self._nodes.setdefault(command.name, _Node()).labels = dict(command.labels)
@@ -351,15 +351,15 @@ class Books:
     def _parts(
         self, command: Submit | SubmitGraph | Retry, reply: Accepted
     ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
-        """Return whether failed tasks end the job, and a list of its tasks with their dependencies."""
-        # tests/raftd/scheduler checks how partners and the tasks of a retry are chosen.
+        """Return whether the job has a failure limit, and each task's spec and dependencies."""
+        # tests/raftd/scheduler covers how array tasks are paired and which tasks a retry selects.
         made = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
         if isinstance(command, Submit):
             limited = command.array is not None and command.array.max_failures > 0
             if any(one.condition is Condition.EACH for one in command.after):
                 self._trace.count("arrays paired")
                 return limited, [(command.spec, after) for _, after in made]
-            if command.replaces:  # it takes over the pause
+            if command.replaces:  # the replacement inherits the paused flag
                 return False, [(structs.replace(command.spec, paused=made[0][0].paused), ())]
             return limited, [(command.spec, command.after)] * reply.count
         if isinstance(command, SubmitGraph):
@@ -389,7 +389,7 @@ class Books:
             self._trace.count("tasks reused")
 
     def _retried(self, reply: Accepted, state: State) -> None:
-        """Record the tasks that a retry has brought back. tests/raftd/scheduler checks which ones these must be."""
+        """Record the tasks that a retry requeued. tests/raftd/scheduler covers their selection."""
         for task_id in range(reply.first_task_id, reply.task_ids.stop + reply.revived_count):
             task = self._tasks[task_id]
             if task_id not in reply.task_ids:
@@ -501,7 +501,7 @@ class Books:
             raise Broken("TasksConserved", f"{[task.id for task in kept]} should have been purged")
         return [task.id for task in old if task not in kept]
 
-    # Consequences of the entry.
+    # Cascading cancellation.
 
     def _settle(self) -> None:
         """Check that tasks whose dependency failed are cancelled in the same entry."""
@@ -545,12 +545,12 @@ class Books:
         return any(self._ended_ms(one) and self._has_wrong_end(one) for one in task.after)
 
     def _has_wrong_end(self, one: Dependency) -> bool:
-        if one.condition is Condition.FAILED:  # a job may have been repaired after its failure
+        if one.condition is Condition.FAILED:  # a failed job may since have been retried successfully
             return self._has_succeeded(one) and not (one.job and self._jobs[one.target].retries)
         return one.condition is Condition.OK and not self._has_succeeded(one)
 
     def _ended_ms(self, one: Dependency) -> int:
-        """Return the time at which the dependency ended, or 0 if it has not ended."""
+        """Return when the dependency finished, or 0 if it has not."""
         return (self._jobs if one.job else self._tasks)[one.target].ended_ms
 
     def _has_succeeded(self, one: Dependency) -> bool:

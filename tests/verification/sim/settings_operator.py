@@ -1,6 +1,6 @@
-"""Simulated operator who changes node settings, labels and scheduler settings.
+"""Simulated operator that changes node eligibility, labels and scheduler settings.
 
-The changes are random while there are faults. At the end ``release`` makes every task runnable.
+Changes are random during fault injection. Afterwards, ``unblock`` makes every task runnable.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 LABELS = ("disk", "zone")
 """Every node has both labels, each with the value 0 or 1. Some tasks require the value 1 for one label or both."""
 OFFERS = {"gpus": "0,1", "mem": "8G"}
-"""What every node offers. The steward lowers it for a while."""
+"""Every node's capacity. The operator lowers it temporarily."""
 TIMEOUT_S = 2.0
 
 
@@ -34,14 +34,14 @@ def own_labels(seed: int, store_id: int) -> dict[str, str]:
 
 
 class Steward:
-    """Changes the settings and labels of the cluster during a run."""
+    """Changes cluster settings and node labels during a run."""
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._random = Random(f"{world.plan.seed}/steward")
 
     async def run(self, until_s: float) -> None:
-        """Change a setting now and then until this time."""
+        """Make random changes until the deadline."""
         while self._world.plan.setting_change_every_s:
             await sleep(self._random.expovariate(1 / self._world.plan.setting_change_every_s))
             if self._world.loop.time() >= until_s:
@@ -51,7 +51,7 @@ class Steward:
                 await self._say((self._something(state),))
 
     async def release(self) -> None:
-        """Make every node accept all tasks, resume all tasks and cancel all schedules, until the run has ended."""
+        """Keep making all nodes eligible, resuming paused tasks and cancelling schedules until the run finishes."""
         while not self._world.clients_stopped:
             state = self._state()
             if state is not None:
@@ -90,7 +90,7 @@ class Steward:
         )
         chosen = random.sample(changes, random.choice((1, 2)))
         if random.random() < 0.25:
-            # One invalid setting makes the whole request invalid, so that none of the others may be applied either.
+            # One invalid setting must cause the whole request to be rejected.
             chosen.append(("max_graph", 0))
         return SetSettings(tuple((setting, int(value)) for setting, value in chosen))
 
@@ -106,12 +106,12 @@ class Steward:
         return words
 
     def _state(self) -> State | None:
-        """Return the state of the node that has applied the most entries; None if no node runs."""
+        """Return the most up-to-date node's state, or None if all nodes are down."""
         hosts = self._world.hosts
         return max(hosts, key=lambda host: host.state.applied_index).state if hosts else None
 
     async def _say(self, words: tuple[Command, ...]) -> None:
-        """Send commands to a node that believes it is the leader. ``ledger`` and ``books`` check their effects."""
+        """Send commands to an apparent leader. The scheduler invariants check their effects."""
         leaders = [host.store_id for host in self._world.hosts if host.node.is_leader]
         if not leaders:
             return

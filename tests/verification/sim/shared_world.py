@@ -19,7 +19,7 @@ SEEDS = range(min(EFFORT, 5))
 
 
 class SharedWorld(SimulatedWorld, ABC):
-    """Three nodes with four slots, 8G and two GPUs each. A subclass says what happens on them."""
+    """Three nodes, each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=4))
@@ -34,7 +34,7 @@ class SharedWorld(SimulatedWorld, ABC):
 
     @abstractmethod
     async def play(self) -> None:
-        """Submit tasks, and check what happens to them."""
+        """Run the scenario and assert its outcome."""
 
     async def leader(self) -> SimulatedNode:
         await self._until(lambda: self._settled_leader() is not None, 30, "RecoversInTime", "a leader")

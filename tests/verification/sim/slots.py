@@ -1,6 +1,6 @@
-"""The real ``SlotPool`` with simulated slot processes and the blob store of the node.
+"""The real ``SlotPool``, connected to simulated slot processes and the node's blob store.
 
-After each event, ``SimulatedPool`` checks that the node has forgotten no attempt, and knows where each one is.
+After each event, ``SimulatedPool`` checks that the node correctly tracks every accepted attempt.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 EVENTS = ("set_deadline", "assign", "stop", "discard", "shut_down", "on_stored")
-"""The events of the core that come neither from a slot process nor from a timer."""
+"""Core events that come from neither a slot process nor a timer."""
 
 PAUSE_S = 0.002
 WAITS_EVERY = 8
-"""Attempts whose token is a multiple of this wait for other tasks during half of their time."""
+"""Attempts whose token is a multiple of this spend half their duration waiting for other tasks."""
 
 HAVE_BEGUN = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.CRASHED)
-"""An attempt that has not begun cannot end like this."""
+"""Outcomes that only a started attempt can have."""
 
 
 class SimulatedLink:
-    """The connection of ``raftd`` to a simulated slot process, with the methods of ``SlotLink`` that the pool uses."""
+    """Fake ``SlotLink`` that connects the pool to a simulated slot process."""
 
     def __init__(self, process: SlotProcess, pool: SimulatedPool) -> None:
         self.process = process
@@ -57,7 +57,7 @@ class SimulatedLink:
 
     @property
     def run_dir(self) -> Path | None:
-        """A simulated process has no directory. If it had one, the pool would remove that directory."""
+        """Always None, because the pool would try to remove the directory."""
         return None
 
     # Methods of ``frames.QueueWriter``.
@@ -103,7 +103,7 @@ class SimulatedLink:
 
 
 class SimulatedResults(BlobTransfers):
-    """Stores results after a random time. Some cannot be read."""
+    """Stores results after a random delay, with occasional read errors."""
 
     def __init__(self, blobs: NodeBlobs, random: Random) -> None:
         super().__init__(blobs, 0)
@@ -120,17 +120,17 @@ class SimulatedResults(BlobTransfers):
 
 
 class EnoughMemory(OomMonitor):
-    """A machine that never runs out of memory. The real class reads the state of the machine that runs the test."""
+    """Never reports an OOM kill. The real monitor would inspect the machine that runs the test."""
 
     def __init__(self) -> None:
-        """Read nothing."""
+        """Skip reading the host's state."""
 
     def explain(self, reason: str, *, sigkill: bool) -> str:
         return reason
 
 
 class AcceptingCore(SlotCore):
-    """The real core. It adds each new attempt to ``accepted``, and removes those that it must discard."""
+    """The real core, instrumented to add assigned attempts to ``accepted`` and remove discarded ones."""
 
     def __init__(self, pool: SlotPool, config: ExecutorConfig, accepted: set[FencingToken]) -> None:
         super().__init__(pool, config.name, config.node.slots, config.kinds, config.node.stop_grace_ms)
@@ -148,14 +148,11 @@ class AcceptingCore(SlotCore):
 
 
 class SimulatedPool(SlotPool):
-    """The slots as one process of a node sees them.
+    """The slot pool of one node process.
 
     Args:
-        config: the executor's settings.
-        process: the process of the node.
-        supervisor: the machine's supervisor.
         blobs: stores results and output files.
-        on_violation: called with a broken invariant and a description.
+        on_violation: called with the violated invariant and a message.
     """
 
     def __init__(
@@ -195,18 +192,18 @@ class SimulatedPool(SlotPool):
             self.process.start(lambda: self._wait(token, takes_s / 2))
 
     async def _wait(self, token: FencingToken, for_s: float) -> None:
-        """Let an attempt wait for other tasks, which can run in its place."""
+        """Declare an attempt as waiting, so that other tasks can run in its place."""
         try:
             with self.core.declare_waiting(token):
                 self._check()
                 await sleep(for_s)
-        except (StaleToken, TooManyWaiting):  # it has ended, or too many attempts wait
+        except (StaleToken, TooManyWaiting):  # already finished, or too many are waiting
             return
 
     # Checks.
 
     def require(self, invariant: str, holds: bool, otherwise: str) -> None:
-        """Record a broken invariant."""
+        """Record a violation unless the condition holds."""
         if not holds and not self.process.fenced:
             self._on_violation(invariant, f"{self._config.name}: {otherwise}")
 
@@ -230,7 +227,7 @@ class SimulatedPool(SlotPool):
 
     @contextmanager
     def _busy(self) -> Iterator[None]:
-        """Check after this block, but not inside it: the pool may handle several events in it."""
+        """Defer checks until the outermost block exits, because the pool may handle several events inside it."""
         was_busy, self._is_busy = self._is_busy, True
         yield
         self._is_busy = was_busy

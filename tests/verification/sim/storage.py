@@ -1,7 +1,7 @@
-"""The work of the storage thread, done by timers of the simulated loop, and a record of what is certainly durable.
+"""Timer-driven storage thread, and a model of what is guaranteed to be durable.
 
-``SteppedStorage`` runs the real batching and the real log at simulated times. ``Durable`` keeps its own record of what
-was synced, so that a mistake in the log is noticed.
+``SteppedStorage`` runs the real group commit and WAL in simulated time. ``DurableState`` independently tracks what was
+synced, to catch WAL bugs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LOG = f"{DATA}/log"
 
 
 class NotOnTheMedium(AssertionError):
-    """The log reported something as durable that the disk has not synced."""
+    """The WAL reported a write as durable before the disk synced it."""
 
 
 Place = tuple[int, int]
@@ -34,15 +34,15 @@ Place = tuple[int, int]
 
 
 class Durable:
-    """What a store must still contain after any crash.
+    """The state that a store must retain across any crash.
 
     Attributes:
-        hard_state: the last one that was synced.
-        terms: terms of the synced entries, by index; 0 if unknown, because only a snapshot contains the entry.
-        covered: the last entry of the newest snapshot.
-        votes: term -> the candidate that got the vote.
-        writing: the current write, which a crash keeps completely or not at all.
-        installing: a snapshot that may have its final name although the log does not know it yet.
+        hard_state: the last synced hard state.
+        terms: term of each synced entry, by index; 0 if the entry is known only from a snapshot.
+        snapshot_index: last index of the newest snapshot.
+        votes: term -> the candidate voted for.
+        writing: the in-flight write, which survives a crash entirely or not at all.
+        installing: a snapshot that may be published but not yet recorded in the log.
     """
 
     def __init__(self, recovered: RecoveredLog) -> None:
@@ -67,11 +67,11 @@ class Durable:
         return 0 <= index < len(self.terms) and self.terms[index] == term
 
     def snapshot_named(self, index: int) -> None:
-        """Record that a snapshot of the applied state is complete and synced, and has its final name."""
+        """Record that a local snapshot is synced and published."""
         self.covered = max(self.covered, index)
 
     def synced(self) -> None:
-        """Record that the current write is durable."""
+        """Record that the in-flight write is durable."""
         assert self.writing is not None, "a write began before the last one was synced"
         base, hard_state, entries = self.writing
         self.writing = None
@@ -92,15 +92,15 @@ class Durable:
         self.installing = None
 
     def came_back(self, recovered: RecoveredLog, newest: int) -> str:
-        """Compare the recovered log with the expected one; return what is wrong, or an empty string.
+        """Compare the recovered log with the model. Return a description of any mismatch, or an empty string.
 
-        A correct log contains everything that was synced, with or without the write that was in progress.
+        A correct log contains everything that was synced, with or without the in-flight write.
 
-        A received snapshot replaces the log in two steps: first the snapshot gets its final name, then the log is
-        replaced. If the crash happened between these steps, the restart has finished the replacement. That is correct.
+        A received snapshot is installed in two steps: it is published, and then the log is replaced. After a crash
+        between the two, recovery completes the installation, which is also correct.
 
         Args:
-            newest: the last index of the newest snapshot; 0 for none.
+            snapshot_index: last index of the newest recovered snapshot; 0 for none.
         """
         before = self.covered
         self.covered = max(before, newest)
@@ -135,7 +135,7 @@ class Durable:
 
 
 class WatchedLog:
-    """A ``DurableLog`` that checks after every write whether the disk has really synced it (it wraps ``wal.Wal``)."""
+    """Wraps ``wal.Wal``, and checks after every write that the disk really synced it."""
 
     def __init__(self, wal: Wal, disk: SimulatedDisk, durable: Durable) -> None:
         self._wal = wal
@@ -198,15 +198,11 @@ class WatchedLog:
 
 
 class SteppedStorage(StorageThread):
-    """Batches writes like the real thread, and completes each after a simulated time.
+    """Batches writes like ``StorageThread``, and completes each batch after a simulated latency.
 
     Args:
-        log: the log.
-        on_done: as for the real thread.
-        on_failure: as for the real thread.
         process: the node's process; the storage pauses and dies with it.
-        latency_s: returns the duration of the next write in simulated seconds.
-        on_full: as for the real thread.
+        latency_s: returns the next write's latency in simulated seconds.
     """
 
     def __init__(
@@ -252,13 +248,13 @@ class SteppedStorage(StorageThread):
             self._begin()
 
     def close(self, timeout_s: float | None = None) -> bool:
-        """Write everything that was submitted, and close the log."""
+        """Flush all submitted writes and close the log."""
         if self._failed or self._process.fenced:
             return True
         written = self._under_way is None or self._try(self._under_way)
         while written and self.has_queued and not self._failed:
             written = self._try(self._next_write())
-        # Writes that wait for free space may be lost, because they were never acknowledged.
+        # Writes blocked by a full disk may be dropped, because they were never acknowledged.
         with suppress(StorageFull):
             self._try(self._log.close)
         self._failed = True
@@ -273,7 +269,7 @@ class SteppedStorage(StorageThread):
         """Crash the thread in the middle of its current write."""
         disk.crash_at = disk.step_count + random.choice((0, 1, 1, 2, 3, 4, 6, 8))
         work = self._under_way or self._log.preallocate_step
-        # The crash is intended, and a storage error has no effect any more because the process is dead.
+        # The crash is intended, and storage errors no longer matter to a dead process.
         with suppress(SimulatedCrash, StorageError):
             work()
         self._failed = True
@@ -294,7 +290,7 @@ class SteppedStorage(StorageThread):
         return lambda: self._write_or_requeue(group)
 
     def _try_again(self) -> object:
-        """Repeat the write that failed because the disk was full. It is the first in the queue."""
+        """Retry the write at the head of the queue, which failed on a full disk."""
         return self._next_write()()
 
     def _finish(self, write: Callable[[], object]) -> None:
@@ -313,9 +309,9 @@ class SteppedStorage(StorageThread):
             self._rest()
 
     def _try(self, work: Callable[[], object]) -> object:
-        """Call the function and return its result. Raise ``StorageFull``.
+        """Call the function and return its result.
 
-        After any other storage error, call ``on_failure`` and do no more work.
+        ``StorageFull`` propagates. Any other storage error is passed to ``on_failure`` and stops the storage.
         """
         if self._failed:
             return None
@@ -331,7 +327,7 @@ class SteppedStorage(StorageThread):
         self._failed = True
         self._on_failure(error)
 
-    # Work of the thread between two writes.
+    # Idle-time work.
 
     def _rest(self) -> None:
         self._idle_number += 1

@@ -1,4 +1,4 @@
-"""Costs that must not grow with the number of tasks, counted on a simulated cluster without faults."""
+"""Log entry and wakeup counts on a fault-free simulated cluster."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.verification.sim.world import SimulatedWorld
 
 
 class CalmWorld(SimulatedWorld):
-    """Three nodes that run one job of many ``noop`` tasks, which do nothing.
+    """Three nodes that run one large array of ``noop`` tasks.
 
     Attributes:
-        entry_count: the number of log entries from the submission to the end of the last task.
+        entry_count: log entries from submission until the last task finishes.
     """
 
     task_count = 2_000
@@ -40,10 +40,10 @@ class CalmWorld(SimulatedWorld):
 
 
 class IdleWorld(SimulatedWorld):
-    """Three nodes without tasks, with the heartbeat interval and the election timeout of a real node.
+    """Three idle nodes with production heartbeat and election timeouts.
 
     Attributes:
-        wakes_per_s: how often each node wakes up in a second; the leader comes first.
+        wakes_per_s: each node's wakeups per second, leader first.
     """
 
     wakes_per_s: tuple[float, ...] = ()

@@ -1,4 +1,4 @@
-"""Large tasks, children and several owners on a simulated cluster whose queue is never empty."""
+"""Fair share and starvation freedom for large and nested tasks on a saturated simulated cluster."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Children(SharedWorld):
         large = await self.submit(sleeps(100, "ben", Needs(8192, 2000)))
         await self.submit(sleeps(300, "ben"), 300)
         await sleep(1)
-        # The planner keeps the node of this parent for the large task, and only that node could run the child.
+        # The planner holds this parent's node for the large task, and only that node can run the child.
         attempt = next(one for one in [self.task(one).attempts[-1] for one in parents] if one.node == "n1")
         await self.do(SetLabels("n1", (("home", ""),)))
         host = self.by_name("n1").host

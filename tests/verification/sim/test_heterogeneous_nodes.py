@@ -1,4 +1,4 @@
-"""Calls on a simulated cluster in which one node lacks a module, and one has another Python."""
+"""Python tasks on a simulated cluster where one node is missing a module and another has a different Python."""
 
 import pytest
 

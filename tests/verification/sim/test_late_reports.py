@@ -1,4 +1,4 @@
-"""Nodes that are cut off for a long time, on a simulated cluster without other faults."""
+"""Long partitions and outages on an otherwise healthy simulated cluster."""
 
 from __future__ import annotations
 

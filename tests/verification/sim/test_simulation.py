@@ -1,7 +1,4 @@
-"""Runs of the simulator with fixed seeds, and its determinism.
-
-``scripts/simulate`` runs as many seeds as there is time for.
-"""
+"""Fixed-seed simulator runs and determinism tests. Use ``scripts/simulate`` for longer campaigns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Power failures while a member writes a record of several sectors, on a simulated cluster."""
+"""Power failures during multi-sector WAL writes on a simulated cluster."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Trace of a run: one line per notable event, the hash of all lines, and counters of rare events."""
+"""Run trace: an event log, its hash, and coverage counters for rare events."""
 
 from __future__ import annotations
 
@@ -116,11 +116,11 @@ EXPECTED = (
 
 
 class Trace:
-    """Records the notable events of one run as lines of text, and counts rare events.
+    """Logs a run's notable events, and counts rare ones.
 
     Args:
         now_s: returns the simulated time.
-        tell: called with each line, or None.
+        sink: optional callback that receives each line.
     """
 
     def __init__(self, now_s: Callable[[], float], tell: Callable[[str], None] | None = None) -> None:
@@ -132,11 +132,11 @@ class Trace:
 
     @property
     def told(self) -> bool:
-        """Whether the lines are printed."""
+        """Whether lines are passed to a sink."""
         return self._tell is not None
 
     def say(self, what: str) -> None:
-        """Add one line."""
+        """Append a timestamped line."""
         line = f"{self._now_s():.6f} {what}"
         self._hash.update(line.encode())
         self._hash.update(b"\n")

@@ -1,4 +1,4 @@
-"""One simulated run: a cluster, its clients and its faults, then a phase without faults in which it must recover."""
+"""One simulation run: a fault injection phase, followed by a fault-free phase in which the cluster must recover."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from tests.verification.sim.trace import Trace
 HEAL_ELECTION_TIMEOUTS = 10
 ANSWERS_S = 180.0
 STUCK_S = 45.0
-"""A run fails if no task ends for this long: several times the sum of a lease, a backoff and the longest task."""
+"""A run fails if no task finishes for this long: several times the sum of a lease, a backoff and the longest task."""
 REPAIR_S = 60.0
 BURIAL_S = 1.0
 _LOOK_S = 0.05
-_IN_MEMORY = "/dev/shm"  # the store for large blobs syncs its directories, which would be slow on a disk
+_IN_MEMORY = "/dev/shm"  # the large blob store fsyncs directories, which is slow on a real disk
 
 
 @dataclass(frozen=True)
@@ -45,8 +45,8 @@ class Outcome:
     """Result of a run.
 
     Attributes:
-        failure: the broken invariant, or None.
-        digest: hash of the trace.
+        failure: the invariant violation, or None.
+        digest: the trace hash.
     """
 
     plan: Plan
@@ -59,7 +59,7 @@ class Outcome:
     counters: Counter[str]
 
     def check(self) -> None:
-        """Raise the broken invariant, if there is one."""
+        """Raise the violation, if any."""
         if self.failure is not None:
             raise self.failure
 
@@ -83,11 +83,9 @@ class SimulatedWorld:
         self.steward = Steward(self)
         self.fault_count = 0
         self.faults_ended = False
-        """Whether the faults have ended."""
         self.clients_stopped = False
-        """Whether the clients have stopped."""
         self.ended = False
-        """Whether the run has ended, so that no process may start any more."""
+        """Whether the run is over, after which no process may start."""
         for machine in self.machines:
             self.checks.installed(machine)
 
@@ -96,7 +94,7 @@ class SimulatedWorld:
         self.loop.call_at(self.loop.time() + after_s, work, context=NO_PROCESS)
 
     def add_machine(self) -> Machine:
-        """Add a machine whose store is to join the cluster."""
+        """Add a machine with an empty store, ready to join the cluster."""
         machine = Machine(self, len(self.machines) + 1, joins=True)
         self.machines.append(machine)
         self.checks.installed(machine)
@@ -108,18 +106,18 @@ class SimulatedWorld:
         return [machine.store_id for machine in self.machines if not machine.retired]
 
     def by_name(self, name: str) -> Machine:
-        """Return the machine of a node."""
+        """Return the named node's machine."""
         return next(machine for machine in self.machines if machine.name == name)
 
     @property
     def hosts(self) -> list[SimulatedNode]:
-        """Return the nodes that run."""
+        """The running nodes."""
         return [machine.host for machine in self.machines if machine.host is not None]
 
     def _one_at_a_time(self, task_id: int, first: str, second: str) -> None:
         self.checks.fail("AtMostOneRuns", f"t{task_id} was started with {second} while {first} still runs")
 
-    # Phases of a run.
+    # Run phases.
 
     def run(self) -> Outcome:
         """Run all phases and return the result."""
@@ -169,14 +167,14 @@ class SimulatedWorld:
             client.cancel()
 
     async def _heals(self, clients: list[asyncio.Task[None]]) -> None:
-        # Nodes that are just stopping, or whose disk has just failed, must come back first.
+        # Give nodes that are shutting down, or whose disk just failed, time to restart.
         await sleep(3.0)
         for machine in self.machines:
             machine.start()
         self.operator.retire_non_members()
         limit_s = HEAL_ELECTION_TIMEOUTS * self.plan.election_timeout_s
         await self._until(lambda: bool(self._settled_leader()), limit_s, "RecoversInTime", "a leader")
-        # A client repeats its submission while the queue is full. With long tasks, that can take minutes.
+        # Clients retry while the queue is full, which can take minutes with long tasks.
         await self._while_tasks_end(lambda: all(client.done() for client in clients), ANSWERS_S, "answers")
         for client in clients:
             client.result()
@@ -202,11 +200,11 @@ class SimulatedWorld:
         return leader if all(host.node.leader == leader.store_id for host in self.hosts) else None
 
     async def _drains(self) -> None:
-        """Wait until all tasks have ended."""
+        """Wait until all tasks have finished."""
         await self._while_tasks_end(self._drained, STUCK_S + self.plan.longest_ms / 1000, "a task to end")
 
     async def _while_tasks_end(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
-        """Wait until a condition holds; fail if meanwhile no task ends for ``limit_s``."""
+        """Wait for a condition; fail if no task finishes for ``timeout_s`` in the meantime."""
 
         def holds_or_more_than(ended: int) -> bool:
             return holds() or self._ended_count() > ended
@@ -229,7 +227,7 @@ class SimulatedWorld:
         return not any(indexes.count(state) for state in open_states)
 
     def _agreed(self) -> bool:
-        # A node that was just removed may not know this. It gets no more entries, so do not wait for it.
+        # A removed node may be unaware of its removal. It receives no more entries, so do not wait for it.
         self.operator.retire_non_members()
         return len({(host.raw.state.log.last_index, host.applier.last_applied) for host in self.hosts}) == 1
 
@@ -264,7 +262,7 @@ class SimulatedWorld:
         return "; ".join((*nodes, *counts))
 
     def _end_all(self) -> None:
-        """End all processes and tasks, so that they do not disturb the next run."""
+        """Terminate all processes and tasks, so that they cannot affect the next run."""
         self.clients_stopped = self.ended = True
         self.loop.after_event = lambda _: None
         self.loop.callback_failed = lambda _: None
@@ -280,15 +278,15 @@ class SimulatedWorld:
 
 
 def run(plan: Plan, tell: Callable[[str], None] | None = None) -> Outcome:
-    """Run a plan; the same plan gives the same run in every process.
+    """Run a plan. The result is deterministic, even across processes.
 
     Args:
-        tell: called with each line of the trace.
+        sink: called with each trace line.
     """
     state = random.getstate()
     collects = gc.isenabled()
     level = logging.getLogger("raftd").level
-    # Garbage collection closes unreachable coroutines, at times that the simulation does not control.
+    # Garbage collection would close unreachable coroutines at nondeterministic times.
     gc.disable()
     logging.getLogger("raftd").setLevel(logging.CRITICAL + 1)
     random.seed(f"{plan.seed}/global")  # the executor draws its backoff from the global generator
