@@ -1,11 +1,10 @@
-"""Every field of every record reaches all places that need it.
+"""Every field of every record propagates to all representations that need it.
 
-A record of the replicated state is written to the log, restored from a snapshot, packed when its task has ended, sent
-to clients and printed as JSON. If one of these steps omits a field, its value is lost without any error. So each field
-is listed below with its steps. For each step, the test uses two records that differ only in this field, and expects two
-different results. If a step can be reversed, for example by decoding, this must return a record equal to the original.
+Replicated records are logged, snapshotted, packed when their task finishes, sent to clients and printed as JSON. A step
+that omits a field loses its value silently, so each field is listed below with its steps. For each step, two records
+that differ only in that field must produce different results. Reversible steps must also round-trip.
 
-The test fails for a new field until it is listed and every step contains it.
+A new field fails the test until it is listed and every step preserves it.
 """
 
 import json
@@ -374,7 +373,7 @@ STEPS: dict[str, Callable[[Any], object]] = {
 
 
 def other_value(hint: Any, current: object = None) -> Any:
-    """Return a value of this type. It differs from the current value, and from values that are often a default."""
+    """Return a value of this type that differs from the current value and from common defaults."""
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (types.UnionType, typing.Union):
         return next(other_value(one, current) for one in arguments if one is not type(None))
@@ -401,7 +400,7 @@ def other_value(hint: Any, current: object = None) -> Any:
 
 
 def with_other(record: Any, name: str) -> Any:
-    """Return the record with another value in this field."""
+    """Return a copy of the record with a different value in this field."""
     hint = typing.get_type_hints(type(record))[name]
     other = OTHERS.get((type(record), name)) or other_value(hint, getattr(record, name))
     return replace(record, **{name: other})
@@ -455,7 +454,7 @@ OTHERS: dict[tuple[type, str], Any] = {
 
 
 def whole(value: Any) -> Any:
-    """Return the record that contains this value. For example, return a task for an attempt."""
+    """Wrap a value in its top-level record, such as an attempt in a task."""
     match value:
         case TaskSpec():
             return replace(TASK, spec=value)

@@ -1,8 +1,9 @@
-"""Counts the bytecodes that a call, a program and a commit cost. The machine and its load do not change the figures.
+"""Performance budget: bytecodes per call, program and commit, independent of the machine and its load.
 
-- ``__main__``: the command ``scripts/budget``.
-- ``figures``: runs the counter, and compares its result with ``budget.toml``.
-- ``works``: what is counted. It starts three real members and the real SDK on one event loop.
-- ``counter``: counts for each role and function.
-- ``one_thread``, ``memory_grpc``, ``slots``: replace clocks and threads, gRPC, and the processes of slots.
+- ``__main__``: the ``scripts/budget`` CLI.
+- ``measurement``: runs the harness and compares its results with ``budget.toml``.
+- ``workloads``: the harness, which runs three real members and the real SDK on one event loop.
+- ``counter``: counts bytecodes by role and function.
+- ``growth``: a steady load for detecting memory leaks.
+- ``single_thread``, ``memory_grpc``, ``slots``: fakes for clocks and threads, gRPC, and slot processes.
 """

@@ -10,7 +10,7 @@ from tests.verification.budget.figures import ROLES, WORKS
 
 
 def main() -> str | None:
-    """Print the table. Return what went wrong."""
+    """Print the cost table. Return an error message on failure."""
     parser = argparse.ArgumentParser("scripts/budget", description=__doc__)
     parser.add_argument("works", nargs="*", metavar="WORK", help=f"only some of: {', '.join(WORKS)}")
     parser.add_argument("--top", type=int, default=5, metavar="N", help="show N functions for each work")

@@ -1,4 +1,4 @@
-"""Counts the bytecodes that Python runs, for each role and each function."""
+"""Counts executed bytecodes by role and function."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from typing import Any
 import raftd
 
 ROLE: ContextVar[str] = ContextVar("role", default="client")
-"""To which role the running code belongs. Tasks and timers inherit it."""
+"""The role that is charged for the running code. Tasks and timers inherit it."""
 
 _PROJECT = Path(raftd.__file__).parents[1]
 _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 _LOOP = re.compile(
     r"Handle._run|TimerHandle.__lt__|Base\w*EventLoop._?(run|process_events|stop|check_running).*"
 )
-"""The functions of the event loop that work for all roles together."""
+"""Event loop functions that are shared by all roles."""
 
 Tracer = Callable[[FrameType, str, Any], Any]
 
 
 def _name_of(code: CodeType) -> str:
-    """Return the name of a function in tables; empty if it is not counted.
+    """Return a function's display name, or an empty string if it is not counted.
 
-    Installed packages are not counted, because their versions differ. Nor are tests and the event loop's own work.
+    Third-party packages are excluded because their versions vary, as are tests and event loop overhead.
     """
     path = Path(code.co_filename)
     if path.is_relative_to(_PROJECT / "raftd") or path.is_relative_to(_PROJECT / "raftctl"):
@@ -45,12 +45,12 @@ def _name_of(code: CodeType) -> str:
 
 @contextmanager
 def counting() -> Iterator[Counter[str]]:
-    """Yield a counter that is filled when the block ends. Its keys are ``ROLE FILE FUNCTION``."""
+    """Yield a counter, keyed by ``ROLE FILE FUNCTION``, that is filled when the block exits."""
     counts: Counter[str] = Counter()
     cells: list[tuple[str, list[int]]] = []
     tracers: dict[
         tuple[str, int], tuple[Tracer | None, CodeType]
-    ] = {}  # the code is kept, so its id is unique
+    ] = {}  # keeps the code object alive, so that its id stays unique
 
     def tracer_of(code: CodeType) -> Tracer | None:
         if not (name := _name_of(code)):

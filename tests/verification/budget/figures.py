@@ -1,4 +1,4 @@
-"""Runs the counter in a process of its own, and compares its figures with the budget."""
+"""Runs the harness in a subprocess and compares its measurements with the budget."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.old_versions import packages_of, source_of
 ROOT = Path(__file__).parents[3]
 BUDGET_FILE = Path(__file__).with_name("budget.toml")
 BUDGET_PYTHON = (3, 11)
-"""The stored figures are for this version, which continuous integration uses. Other versions have other bytecodes."""
+"""The Python version of the stored budget, and of CI. Bytecode counts differ between versions."""
 HARNESS_MODULES = ("tests.verification.budget.workloads", "tests.budget.works")
 """The harness entry point, and its name in older revisions."""
 TOLERANCE = 0.05
@@ -32,27 +32,27 @@ WORKS = {
     "commit": (10, "one commit at a time"),
     "commits": (512, "a commit, 256 callers"),
 }
-"""For each method of ``workloads.Works``: how often it does its work, and its title."""
+"""``workloads.Workloads`` method -> (iteration count, title)."""
 
 
 class Cost(msgspec.Struct):
-    """What one call, program or commit costs. ``functions`` has the bytecodes by ``ROLE FILE FUNCTION``."""
+    """Cost of one call, program or commit. ``functions`` maps ``ROLE FILE FUNCTION`` to a bytecode count."""
 
     functions: dict[str, float]
     messages: float
     fsyncs: float
 
     def bytecodes(self, role: str = "") -> float:
-        """Return the bytecodes of one role; by default, of all."""
+        """Return the bytecode count for one role, or by default for all."""
         return sum(count for name, count in self.functions.items() if name.startswith(role))
 
 
 class NotCounted(Exception):
-    """The counter has failed, or git does not have the revision."""
+    """The harness failed, or the git revision does not exist."""
 
 
 def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Cost]:
-    """Count these works with the harness of ``code``, which is a checkout directory or a git revision."""
+    """Measure workloads with the harness from ``code``, a checkout directory or a git revision."""
     lines = _run_works([f"{name}={WORKS[name][0]}" for name in works], code)
     costs = {name: msgspec.json.decode(line, type=Cost) for name, line in zip(works, lines, strict=True)}
     if empty := [name for name, cost in costs.items() if not cost.bytecodes()]:
@@ -61,7 +61,7 @@ def count(works: Collection[str] = WORKS, code: str = str(ROOT)) -> dict[str, Co
 
 
 def count_hashes() -> dict[str, float]:
-    """Return how often each byte of a large input and of a large result is hashed."""
+    """Return how many times each byte of a large input and a large result is hashed."""
     return msgspec.json.decode(_run_works(["hashes=3000000"], str(ROOT))[0], type=dict[str, float])
 
 
@@ -80,7 +80,7 @@ def _run_works(counts: list[str], code: str) -> list[bytes]:
         modules = [name for name in HARNESS_MODULES if (harness / f"{name.replace('.', '/')}.py").is_file()]
         if not modules:
             raise NotCounted(f"{code} has no budget harness")
-        # Each task carries the environment of its submitter, so it must be the same everywhere.
+        # Tasks carry their submitter's environment, so use a fixed one.
         env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
         env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{harness}", "PYTHONHASHSEED": "0"}
         return _run([sys.executable, "-m", modules[0], *counts], env, home).splitlines()
@@ -96,14 +96,14 @@ def _run(command: list[str], env: dict[str, str] | None = None, cwd: str | None 
 
 
 def read_budget() -> dict[str, float]:
-    """Return the bytecodes that each work may need. For another Python than `BUDGET_PYTHON`, see `count_budget`."""
+    """Return each workload's bytecode budget. On versions other than `BUDGET_PYTHON`, measure the baseline."""
     if sys.version_info[:2] != BUDGET_PYTHON:
         return {name: cost.bytecodes() for name, cost in count_budget(WORKS).items()}
     return tomllib.loads(BUDGET_FILE.read_text())
 
 
 def write_budget(costs: dict[str, Cost]) -> None:
-    """Store the bytecodes of these works. A figure that has changed by less than 1 % stays, to keep diffs small."""
+    """Save these costs as the budget, ignoring changes below 1% to keep diffs small."""
     budget = read_budget()
     for name, cost in costs.items():
         if abs(cost.bytecodes() - budget.get(name, 0)) > 0.01 * cost.bytecodes():
@@ -115,7 +115,7 @@ def write_budget(costs: dict[str, Cost]) -> None:
 
 
 def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
-    """Yield a line for each of the functions that have changed most. Without ``before``: for the most expensive."""
+    """Yield a line for each function with the largest change or, without ``before``, the highest cost."""
     change: Counter[str] = Counter(now.functions)
     change.subtract({} if before is None else Counter(before.functions))
     for name, amount in sorted(change.items(), key=lambda pair: -abs(pair[1]))[:most]:
@@ -124,7 +124,7 @@ def changes(now: Cost, before: Cost | None, most: int) -> Iterator[str]:
 
 
 def count_budget(works: Collection[str]) -> dict[str, Cost]:
-    """Count the last commit that changed the budget. Raise ``NotCounted`` if that is not possible."""
+    """Measure the last commit that changed the budget, or raise ``MeasurementError``."""
     commit = _run(["git", "-C", str(ROOT), "log", "-1", "--format=%h", "--", str(BUDGET_FILE)]).strip()
     if not commit:
         raise NotCounted(f"no commit contains {BUDGET_FILE}")
@@ -132,7 +132,7 @@ def count_budget(works: Collection[str]) -> dict[str, Cost]:
 
 
 def excess(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
-    """Return a report on the works that exceed their budget, with the functions that have grown; empty if none does."""
+    """Report the workloads that exceed their budget, and the functions responsible. Empty if there are none."""
     over = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
     if not over:
         return ""

@@ -1,6 +1,6 @@
-"""A simulated cluster under a steady load. As a program, this prints its number of Python objects after each round.
+"""Memory leak harness: runs a simulated cluster under steady load and prints its allocation count after each round.
 
-Everything that a node keeps for a while has a small limit here, so that the first rounds reach all limits.
+All cache and retention limits are lowered so that the first rounds saturate them.
 """
 
 from __future__ import annotations
@@ -45,4 +45,4 @@ if __name__ == "__main__":
         store.__init__.__defaults__ = tuple(20 if one == streams.MAX_ATTEMPTS else one for one in defaults)
     load = SteadyLoad()
     load.run(int(sys.argv[1]))
-    os._exit(0)  # the replaced parts cannot stop
+    os._exit(0)  # the fakes do not support shutdown

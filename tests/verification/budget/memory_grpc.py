@@ -1,6 +1,6 @@
-"""As much of ``grpc.aio`` as a cluster without faults needs, in memory. The real one has threads, whose timing varies.
+"""In-memory subset of ``grpc.aio`` for a fault-free cluster. Real gRPC uses threads, which are nondeterministic.
 
-The interceptors and services of the nodes are real, and all messages are encoded and decoded.
+The nodes' interceptors and services are real, and all messages are serialized.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ def use_memory() -> None:
 
 
 class Pipe:
-    """One direction of a call.
+    """One direction of an RPC.
 
     Attributes:
-        sent_count: the number of messages in all pipes.
+        sent_count: total messages sent through all pipes.
     """
 
     sent_count: ClassVar[int] = 0
@@ -71,7 +71,7 @@ class Pipe:
 
 
 class _End:
-    """What both ends of a call can do."""
+    """Base class for both sides of an RPC."""
 
     def __init__(self, reading: Pipe, writing: Pipe, decode: Any, encode: Any) -> None:
         self._reading, self._writing, self._decode, self._encode = reading, writing, decode, encode
@@ -88,7 +88,7 @@ class _End:
 
 
 class _Context(_End):
-    """The server's end of a call."""
+    """The server side of an RPC."""
 
     def __init__(self, call: _Call, handler: Any) -> None:
         super().__init__(
@@ -119,7 +119,7 @@ class _Context(_End):
 
 
 class _Call(_End):
-    """The caller's end of a call."""
+    """The client side of an RPC."""
 
     def __init__(
         self, channel: _Channel, method: str, decode: Any, encode: Any, request: Any = None, **options: Any
@@ -164,7 +164,7 @@ class _Call(_End):
         self.requests.close()
 
     async def wait_for_connection(self) -> None:
-        """Return at once."""
+        """Return immediately."""
 
     async def initial_metadata(self) -> Any:
         return await self.first_metadata
@@ -180,10 +180,10 @@ class _Call(_End):
 
 
 class _Channel:
-    """A connection that is always ready.
+    """A channel that is always ready.
 
     Attributes:
-        shown: what TLS would tell the server about the caller.
+        auth_context: the client identity that TLS would present to the server.
     """
 
     def __init__(self, address: str, own: bytes) -> None:
@@ -215,10 +215,10 @@ class _Channel:
 
 
 class _Server:
-    """One port of a node.
+    """A server on one of a node's ports.
 
     Attributes:
-        context: names the node to which the work of its handlers belongs.
+        context: identifies the node that is charged for the handlers.
     """
 
     def __init__(self, interceptors: Sequence[Any], options: object) -> None:

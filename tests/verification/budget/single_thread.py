@@ -1,7 +1,7 @@
-"""Lets the nodes, the SDK and the user's program run in one thread, with simulated time.
+"""Runs the nodes, the SDK and the user's program in one thread, with simulated time.
 
-The user's program runs until it would block. Then the event loop runs until the program can continue. Time advances
-only when nothing else can happen, so no timer and no batch depends on the machine.
+Whenever the user's program would block, the event loop runs until it can continue. Time advances only when the loop is
+idle, so timers and batching are independent of the machine.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftd.storage.writer_thread import StorageThread
 
 FSYNC_S = 0.001
 LIMIT_S = 600
-"""After this simulated time, the cluster is probably stuck."""
+"""Simulated time after which the cluster is considered stuck."""
 
 
 class _Selector(selectors.DefaultSelector):
@@ -39,12 +39,12 @@ class _Selector(selectors.DefaultSelector):
 
 
 async def _here(executor: object, function: Callable[..., Any], *args: Any) -> Any:
-    """Do the work that `run_in_executor` would give to another thread."""
+    """Inline replacement for `run_in_executor`."""
     return function(*args)
 
 
 def replace(owner: object, **values: object) -> None:
-    """Replace attributes of a module or class for the rest of this process. Each must exist."""
+    """Monkeypatch existing attributes for the rest of this process."""
     for name, value in values.items():
         assert hasattr(owner, name), f"{owner} has no {name} any more"
         setattr(owner, name, value)

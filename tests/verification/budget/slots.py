@@ -1,6 +1,6 @@
-"""Slots without processes, whose timing would vary. The node's side of a slot is real, and so are calls of functions.
+"""In-process slots with deterministic timing. The node's side of a slot is real, and so are Python function calls.
 
-A program is not started: it succeeds at once. So the figures do not include the code in ``raftd/slot``.
+Programs succeed immediately without being started, so the counts exclude the code in ``raftd/slot``.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from tests.raftd.tasks.fake_link import NoLink
 from tests.verification.budget.counter import ROLE
 
 WAKE_S = 0.0005
-"""How long after the first attempt a slot runs all attempts in its queue."""
+"""Delay from the first queued attempt until the slot runs its whole queue."""
 
 
 class _Queue:
-    """Replaces both sockets of a slot's queue, whose capacity depends on the machine."""
+    """Fakes both ends of a slot's queue socket, whose real capacity depends on the machine."""
 
     def __init__(self) -> None:
         self.requests: deque[bytes] = deque()
@@ -47,7 +47,7 @@ class _Queue:
 
 
 class Supervisor:
-    """Replaces ``SupervisorClient``."""
+    """Fake ``SupervisorClient``."""
 
     def __init__(self, config: ExecutorConfig, pool: SlotPool) -> None:
         self._config, self._pool = config.node, pool

@@ -1,4 +1,4 @@
-"""The work for a call, a program and a commit does not grow unnoticed."""
+"""Performance regression tests for the cost of a call, a program and a commit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The works that are counted. As a program, this module prints their counts as JSON; ``figures.count`` starts it."""
+"""The measured workloads. ``measurement.measure`` runs this module, which prints their costs as JSON."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def _start_member(name: str) -> MemberServer:
     )
     create_bootstrap_dir(path, name, f"{CLUSTER_ID:x}", founders, SEGMENT_BYTES)
     server = MemberServer(config, DataDirectory.open(str(path), segment_bytes=SEGMENT_BYTES), _fail)
-    await asyncio.sleep(0)  # the others open their ports
+    await asyncio.sleep(0)  # let the other members open their ports
     await server.start()
     if name == "n1":
         server.member.node.loop.raw.campaign()
@@ -71,13 +71,13 @@ async def _start_cluster() -> list[MemberServer]:
 
 
 class Works:
-    """A cluster and its clients. Each work is a method that does something ``count`` times."""
+    """A cluster and its clients. Each workload is a method that repeats an operation ``count`` times."""
 
     def __init__(self) -> None:
         self._loop = single_thread.simulate()
         memory_grpc.use_memory()
         single_thread.replace(executor, SupervisorClient=Supervisor)
-        # The SDK would send the tests as the modules of the user's program.
+        # Otherwise the SDK would ship the tests as user modules.
         single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
         endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, signer_of(CLUSTER_ID).certificate.decode())
@@ -116,10 +116,10 @@ class Works:
         )
 
     def count(self, name: str, count: int) -> dict[str, Any]:
-        """Return the ``figures.Cost`` of one of the works."""
+        """Return a workload's ``measurement.Cost`` as a dict."""
         work: Callable[[int], None] = getattr(self, name)
-        work(count)  # this opens connections, imports modules and fills caches
-        # Always begin at the same point between the periodic duties of the nodes.
+        work(count)  # warm up connections, imports and caches
+        # Always start at the same phase of the nodes' periodic background tasks.
         self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
         messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
         with counting() as functions:
@@ -132,8 +132,8 @@ class Works:
         }
 
     def hashes(self, size_bytes: int) -> dict[str, float]:
-        """Return how often each byte of a large blob is hashed, between the client and the slot of a holder."""
-        from raftd.base import digests  # not at the top: the other works also run with older versions
+        """Return how many times each byte of a large blob is hashed between the client and a holder's slot."""
+        from raftd.base import digests  # local import: the other workloads also run on older versions
 
         sizes: list[int] = []
 
@@ -156,7 +156,7 @@ class Works:
         return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
 
     async def _until_all_have_applied(self) -> None:
-        """Followers may learn only from the next heartbeat that the last entry is committed."""
+        """Wait for the followers, which may not learn the commit index until the next heartbeat."""
         while len({server.member.state.applied_index for server in self._servers}) > 1:  # noqa:ASYNC110  # simulated
             await asyncio.sleep(0.05)
 
@@ -165,23 +165,23 @@ class Works:
 
 
 def _stored(number: int) -> Submission:
-    """Return a task that is only stored: it does not start during the run."""
+    """Return a task that is committed but never starts during the run."""
     return Submission("sleep", (str(number),), delay_ms=3_600_000)
 
 
 def main() -> None:
-    """Print a line of JSON for each argument, which is the name of a work, "=", and how often to do it."""
+    """Print one JSON line for each ``WORKLOAD=COUNT`` argument."""
     sys.excepthook = lambda _, error, __: _fail(error)
-    gc.disable()  # finalizers would run at other moments
+    gc.disable()  # finalizers would run at nondeterministic times
     for argument in sys.argv[1:]:
         name, count = argument.split("=")
-        # Each work gets a new cluster, so that its figure does not depend on the other works.
+        # Use a fresh cluster per workload, so that the measurements are independent.
         if not os.fork():
             Path(name).mkdir()
             os.chdir(name)
             found = Works().hashes(int(count)) if name == "hashes" else Works().count(name, int(count))
             print(json.dumps(found), flush=True)
-            os._exit(0)  # the replaced parts cannot stop
+            os._exit(0)  # the fakes do not support shutdown
         if os.wait()[1]:
             sys.exit(f"the work {name} has failed")
 

@@ -1,1 +1,1 @@
-"""Histories whose commands and requests are generated from their declarations, so that they include every new field."""
+"""Fuzzing with commands and requests generated from their schemas, so that new fields are covered automatically."""

@@ -1,7 +1,7 @@
-"""One history: ordinary commands, generated commands and generated requests, and the checks that must hold for it.
+"""One fuzzed history of ordinary commands, generated commands and generated requests, with its invariants.
 
-Generated commands go into the log without any check of a leader, because no rule may rely on one. Requests go through
-the real services.
+Generated commands bypass the leader's validation, because no rule may rely on it. Requests go through the real
+services.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ LEFT_OUT = {
     ),
     "Blobs": ("Get", "GetCopies", "Verify", "Hold", "RenewCopies", "DropCopies"),
 }  # fmt: skip
-"""Calls that need other nodes, or files. All others are made, unless they take a stream of requests."""
+"""RPCs that need other nodes or files. All others are fuzzed, except client-streaming ones."""
 
 METHODS = [
     method
@@ -117,7 +117,7 @@ MOST_ITEMS = {
     "GetDemandResponse.classes": demand.MAX_CLASSES,
     "ListAttemptsResponse.new_texts": attempt_list.ATTEMPTS_PER_MESSAGE,
 }
-"""Lists that are limited only by their length. A history is too short to fill them, so each item must be small."""
+"""Lists bounded only by item count. A history is too short to fill them, so the item size is checked instead."""
 
 CALLERS = (
     Principal(AccessRole.OPERATOR, "olga"),
@@ -131,12 +131,12 @@ _SETTINGS = (SMALL, _ROOMY, _ROOMY, replace(_ROOMY, max_queue_memory_bytes=70_00
 
 @cache
 def _constants() -> dict[tuple[str, int], list[Any]]:
-    """Return the name and the value of each limit of the scheduler, with all modules that have imported it."""
+    """Map each scheduler limit, as (name, value), to the modules that import it."""
     modules = [module for name, module in sorted(sys.modules.items()) if name.startswith("raftd.")]
     found: dict[tuple[str, int], list[Any]] = {}
     for module in modules:
         for name, value in vars(module).items():
-            # The others are the ranges of types, or of the clock.
+            # The excluded constants are type or clock ranges.
             if isinstance(value, int) and re.fullmatch(
                 r"_?MAX_(?!U64|ORDER|TIME_MS|CLOCK)\w+|_BLOCK|_INLINE_SPEC_BYTES"
                 r"|_UNMET_PER_TASK|MEMORY_EVICTION_BUDGET",
@@ -150,7 +150,7 @@ def _constants() -> dict[tuple[str, int], list[Any]]:
 
 @contextmanager
 def small_limits(random: Random) -> Iterator[None]:
-    """Make some of the constants ``MAX_...`` so small that a history reaches them."""
+    """Lower a random subset of the ``MAX_...`` constants so that a history reaches them."""
     with pytest.MonkeyPatch.context() as patch:
         for (name, value), modules in _constants().items():
             if random.random() < 0.2:
@@ -169,7 +169,7 @@ class _StoppedClock(SystemClock):
 
 
 class _Node:
-    """A real node, except that its proposals go into a history."""
+    """Wraps a real node and redirects its proposals to a history."""
 
     def __init__(self, real: object, history: GeneratedHistory) -> None:
         self._real, self._history = real, history
@@ -182,13 +182,13 @@ class _Node:
 
 
 class GeneratedHistory:
-    """A state machine, and the services of a member in front of it.
+    """A state machine behind a member's services.
 
     Args:
-        real: a member that leads. The services use all of its parts but its state.
+        real: a leader. The services use all its components except its state.
 
     Attributes:
-        accepted: the fields that were set in commands that were not refused.
+        accepted: the fields that were set in accepted commands.
     """
 
     def __init__(self, seed: int, real: ServingMember) -> None:
@@ -214,7 +214,7 @@ class GeneratedHistory:
         self.propose([*nodes, *(RecordBlob(ref, ("n1",)) for _, ref in _FILES)])
 
     async def run(self, length: int) -> None:
-        """Take this many steps, and check the result."""
+        """Run ``length`` random steps and check the result."""
         for _ in range(length):
             steps = (
                 self._ordinary,
@@ -232,7 +232,7 @@ class GeneratedHistory:
         self._compare()
         for _ in range(
             length
-        ):  # the leader's check is the first half of a rule, and much cheaper than an entry
+        ):  # validation is the first half of a rule, and much cheaper than applying an entry
             self._variation(self._values.new(Submit))
         await self._read_everything()
 
@@ -304,7 +304,7 @@ class GeneratedHistory:
         self._append(self._historian.entry(self._state))
 
     def _changed(self) -> None:
-        """Append ordinary commands, each with one or two generated values."""
+        """Append ordinary commands, each with one or two mutated values."""
         entry = self._historian.entry(self._state)
         if isinstance(entry, Batch):
             entry = replace(entry, commands=tuple(map(self._variation, entry.commands)))
@@ -318,7 +318,7 @@ class GeneratedHistory:
         self.propose([self._variation(self._values.new(kind)) for kind in kinds])
 
     def _next_stage(self) -> None:
-        """Submit work that continues a task or its job, as the stages of a pipeline do."""
+        """Submit a downstream pipeline stage for an existing task or its job."""
         random = self._random
         running = [row.task for row in queries.executing_rows(self._state)]
         latest = list(islice(self._state.tasks.values_down_from(self._state.next_task_id), 8))
@@ -355,7 +355,7 @@ class GeneratedHistory:
             self.propose([CompareStates(), submit, self._random.choice((start, self._variation(start)))])
 
     def _variation(self, command: Command) -> Command:
-        """Return a changed command. Of several submissions, prefer one that is accepted."""
+        """Return a mutated command. For submissions, prefer a mutation that passes validation."""
         if isinstance(command, Submit | SubmitGraph | Retry) and self._random.random() < 0.8:
             command = replace(command, request_id=f"r{self._random.getrandbits(64)}", created_ms=0)
         changed = command
@@ -370,11 +370,11 @@ class GeneratedHistory:
         try:
             reread(Batch(Header(0, 0, max(FORMAT, getattr(changed, "format", 0))), (changed,)))
         except (ValueError, RaftdError):
-            return CompareStates()  # no entry that this version reads can have these values
+            return CompareStates()  # these values cannot occur in an entry that this version reads
         return changed
 
     def _work(self) -> None:
-        """Let the running tasks end, most of them with files, and start the next ones."""
+        """Finish the running tasks, most with output files, and start the next ones."""
         commands: list[Command] = []
         for row in queries.executing_rows(self._state):
             outcome = AttemptOutcome.SUCCEEDED if self._random.random() < 0.8 else AttemptOutcome.FAILED
@@ -389,7 +389,7 @@ class GeneratedHistory:
         return StateMachine(decode_snapshot(encode_snapshot(self._state.freeze())))
 
     def _compare(self) -> None:
-        """Compare the state with the replica that has applied the last entries. Begin again with a new snapshot."""
+        """Compare the state with the replica's, then rebuild the replica from a new snapshot."""
         assert invariants.state_hash(self._replica.state) == invariants.state_hash(self._state)
         self._replica = self._from_snapshot()
         rebuilt = _plain(self._replica.state.indexes)
@@ -399,7 +399,7 @@ class GeneratedHistory:
             )
         invariants.check(self._state)
 
-    # --- calls ------------------------------------------------------------------------------------------------------
+    # --- RPCs -------------------------------------------------------------------------------------------------------
 
     async def _call_any(self) -> None:
         submitting = [method for method in METHODS if method.name.startswith("Submit")]
@@ -413,7 +413,7 @@ class GeneratedHistory:
         await self._call(method, request, self._random.choice(allowed))
 
     async def _read_everything(self) -> None:
-        """Make each call of a viewer, and ask about each task and job."""
+        """Send every RPC that a viewer may use, for every task and job."""
         named = {
             "task_id": [f"t{task.id}" for task in self._state.tasks.values()],
             "job_id": [f"j{job.id}" for job in self._state.jobs.values()],
@@ -435,18 +435,18 @@ class GeneratedHistory:
             await self._call(method, kind(**common), CALLERS[1])
 
     async def _call(self, method: Any, request: Message, caller: Principal) -> None:
-        """Make a call. It may fail only with a typed error, and each of its answers must fit into a message."""
+        """Send an RPC. It may fail only with a typed error, and every response must fit in a message."""
         service = self._services[method.containing_service.name]
         set_principal(caller, lambda: None)
         with suppress(RaftdError):
-            # Without the decorator ``served``, which would turn a bug into a status.
+            # Bypass the handler's decorator, which would turn a bug into a status code.
             answer = getattr(service, method.name).__wrapped__(service, request, local_context())
             for response in await _available(answer) if inspect.isasyncgen(answer) else [await answer]:
                 _check_answer(response)
 
 
 async def _available(stream: AsyncGenerator[Any, Any]) -> list[Message]:
-    """Return the messages that a stream sends before it ends, or waits for anything."""
+    """Return the messages that a stream yields before it finishes or blocks."""
     found: list[Message] = []
 
     async def read() -> None:
@@ -472,7 +472,7 @@ def _check_answer(response: Message) -> None:
 
 
 def _check_assignment(effect: Assigned) -> None:
-    """Check that the message to a node fits, also if it is full of such assignments."""
+    """Check that a full batch of such assignments stays within the message size limit."""
     one = queries.build_assignment(effect.task)
     count = min(MAX_PER_MESSAGE, max(1, MESSAGE_BYTES // assignment_bytes(one)))
     size_bytes = DOWN.to_message(AttachDown(start=(one,))).ByteSize()
@@ -480,7 +480,7 @@ def _check_assignment(effect: Assigned) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """Return an index in a form that ``==`` compares, whichever fields it has."""
+    """Convert an index of any type to plain data that can be compared with ``==``."""
     if isinstance(value, OrderedKeys):
         return list(value)
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""No command and no request can end a node, split the replicas, or leave a state that cannot be read."""
+"""Fuzz tests: no command or request may crash a node, make replicas diverge, or leave the state unreadable."""
 
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -19,7 +19,7 @@ LENGTH = 60
 REFUSED = {
     (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms", "paused")
 } | declared_in(ReceivedFile)
-"""Only rules set these fields. A command with one of them is refused."""
+"""Fields that only the rules may set. A command that sets one is rejected."""
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,7 @@
-"""Makes commands from the types of their records, and requests from the descriptors of their messages.
+"""Generates commands from their record types, and requests from their protobuf descriptors.
 
-No code here names a command or a request. A value is either *usual*, which means that a field with the same name has
-had it before, or it is empty, huge, negative or repeated.
+The generator knows no specific command or request. A value is either *usual* (previously seen in a field of the same
+name) or an edge case: empty, huge, negative or repeated.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HINTS: dict[str, tuple[object, ...]] = {
     "eligibility": ("ready", "draining"),
     "role": ("submitter",),
 }
-"""Usual values that no random text would be equal to. Add one if a new field is never set in an accepted command."""
+"""Valid values that random strings would never hit. Add one if a new field is never set in an accepted command."""
 
 _ODD: dict[str, dict[type, tuple[Any, ...]]] = {
     "empty": {int: (0,), str: ("",), bytes: (b"",)},
@@ -52,7 +52,7 @@ def without_annotation(kind: Any) -> Any:
 
 
 def records_in(value: object) -> Iterator[Struct]:
-    """Yield a record and all records in it."""
+    """Yield a record and all nested records."""
     if isinstance(value, Struct):
         yield value
         value = tuple(getattr(value, name) for name in value.__struct_fields__)
@@ -64,7 +64,7 @@ def records_in(value: object) -> Iterator[Struct]:
 
 @cache
 def declared_in(kind: Any) -> set[tuple[type, str]]:
-    """Return the fields of a type of record, and of all types of records that it can contain."""
+    """Return the fields of a record type and of all nested record types."""
     if isinstance(kind, type) and issubclass(kind, Struct):
         own: set[tuple[type, str]] = {(kind, field.name) for field in fields_of(kind)}
         return own.union(*(declared_in(field.type) for field in fields_of(kind)))
@@ -72,7 +72,7 @@ def declared_in(kind: Any) -> set[tuple[type, str]]:
 
 
 def set_in(command: Struct) -> set[tuple[type, str]]:
-    """Return the fields that are neither empty nor have their defaults, in a command and in the records in it."""
+    """Return the fields with non-empty, non-default values in a command and its nested records."""
     return {
         (type(record), field.name)
         for record in records_in(command)
@@ -116,17 +116,17 @@ def _simplest(kind: Any) -> Any:
 
 
 class Values:
-    """The source of all values of one history."""
+    """Generates all values for one history."""
 
     def __init__(self, random: Random, state: State) -> None:
         self._random = random
         self._state = state
         self._style = "usual"
         self._seen: dict[str, list[tuple[Any, Any]]] = {}
-        """For each name of a field, its latest types and values."""
+        """Field name -> recent (type, value) pairs."""
 
     def notice(self, value: object) -> None:
-        """Remember the values in a record as usual ones."""
+        """Add a record's values to the corpus of usual values."""
         for record in records_in(value):
             for field in fields_of(type(record)):
                 if (found := getattr(record, field.name)) and found != field.default:
@@ -141,7 +141,7 @@ class Values:
         return self._record(kind)
 
     def changed(self, record: R) -> R:
-        """Return a record in which one value is different, at any depth."""
+        """Return a copy of the record with one value mutated, at any depth."""
         self._style = self._random.choice(_STYLES)
         return self._changed_record(record)
 
@@ -223,7 +223,7 @@ class Values:
     # --- messages ---------------------------------------------------------------------------------------------------
 
     def _fill(self, message: Message) -> None:
-        """Set some fields of a message, most of them to usual values."""
+        """Set a random subset of a message's fields, mostly to usual values."""
         all_fields = message.DESCRIPTOR.fields
         for field in all_fields:
             if field.name == "kind" or self._random.random() < min(0.9, 3 / len(all_fields)):
@@ -233,7 +233,7 @@ class Values:
                 self._style = outer
 
     def request(self, kind: type[Message]) -> Message:
-        """Return a new message."""
+        """Return a random message of this type."""
         self._style = "usual"
         return self._message(kind)
 
@@ -261,7 +261,7 @@ class Values:
         return message
 
     def _scalar(self, field: Any, name: str, usual: object = None) -> Any:
-        """Return a value that the field can encode: the usual one, if that is possible."""
+        """Return a value that the field can encode, preferring ``usual``."""
         if field.enum_type is not None and self._style == "usual":
             return self._random.choice(field.enum_type.values).number
         kind, numbers = _SCALARS[field.cpp_type]

@@ -1,15 +1,15 @@
-"""Linearizability checker: the search of Wing and Gong, with Lowe's just-in-time linearization and memoization.
+"""Linearizability checker: the Wing and Gong search, with Lowe's just-in-time linearization and memoization.
 
-The checker works with any object; `task` contains the specification of a task.
+The checker is generic; `task` contains the sequential specification of a task.
 
-A history is linearizable if every operation can be assigned one moment between its call and its answer at which it
-takes effect, so that the specification gives the same answers in that order. The search goes through calls and answers
-by time and keeps every possible configuration: the state of the object, and which pending operations have already
-taken effect. When an operation is answered, it must have taken effect. The search lets other pending operations take
-effect before it only if its answer would otherwise be impossible (J. M. Wing and C. Gong, *Testing and Verifying
-Concurrent Objects*, 1993; G. Lowe, *Testing for Linearizability*, 2017). Each configuration is explored once.
+A history is linearizable if every operation can be assigned a linearization point between its invocation and its
+response, such that the specification produces the same responses in that order. The search processes invocations and
+responses chronologically and tracks every possible configuration: the object's state, and the pending operations that
+are already linearized. An operation must be linearized by the time it returns. Other pending operations are linearized
+before it only if its response would otherwise be impossible (J. M. Wing and C. Gong, *Testing and Verifying Concurrent
+Objects*, 1993; G. Lowe, *Testing for Linearizability*, 2017). Each configuration is explored once.
 
-Linearizability is local: a history is linearizable if and only if the history of each object is. Checking each object
+Linearizability is local: a history is linearizable if and only if each object's subhistory is. Checking objects
 separately keeps thousands of operations cheap.
 """
 
@@ -30,19 +30,19 @@ SHOWN_COUNT = 12
 
 
 class TooManyConfigurations(Exception):
-    """The search gave up because too many operations are pending at once. The result for this history is unknown."""
+    """The search was inconclusive because too many operations are concurrent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[C, A]):
-    """One operation of one client.
+    """One client operation.
 
     Attributes:
         client: the client that sent it.
         call: the request.
-        answer: the response; None if there was none: the operation may then take effect at any later time, or never.
-        invoked: time of the request, on a clock that all operations share.
-        returned: time of the response; None if `answer` is None.
+        response: None if none arrived, in which case the operation may take effect at any later time, or never.
+        invoked: invocation time, on a clock shared by all operations.
+        returned: response time; None if `response` is None.
     """
 
     client: str
@@ -64,11 +64,11 @@ class Operation(Generic[C, A]):
 
 
 LIMIT = 200_000
-"""Highest number of possible states to explore for one answer."""
+"""Maximum number of configurations to explore per response."""
 
 
 class Specification(Protocol[S, C_contra, A_contra]):
-    """Sequential behaviour of one object."""
+    """Sequential specification of one object."""
 
     @property
     def initial(self) -> S:
@@ -76,26 +76,26 @@ class Specification(Protocol[S, C_contra, A_contra]):
         ...
 
     def after(self, state: S, call: C_contra, answer: A_contra | None) -> Iterable[S]:
-        """Return the possible states after this call with this answer (None: with any answer).
+        """Return the possible states after this call and response. None matches any response.
 
-        Empty if the call cannot take effect in this state, or cannot have this answer.
+        The result is empty if the call or its response is impossible in this state.
         """
         ...
 
     def only_reads(self, call: C_contra) -> bool:
-        """Return whether calls of this kind never change the state, whatever the answer is."""
+        """Return whether this call never changes the state, regardless of its response."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Unexplained(Generic[S, C, A]):
-    """The first answer for which the search found no possible order of the operations.
+    """The first response for which no linearization exists.
 
     Attributes:
-        operation: the operation with this answer.
-        states: possible states of the object just before the answer.
-        under_way: other operations that could have taken effect.
-        before: operations that had been answered, oldest first.
+        operation: the operation with that response.
+        states: the object's possible states just before the response.
+        concurrent: other pending operations that could have taken effect.
+        before: completed operations, oldest first.
     """
 
     operation: Operation[C, A]
@@ -116,10 +116,10 @@ class Unexplained(Generic[S, C, A]):
 def check(
     history: Iterable[Operation[C, A]], specification: Specification[S, C, A], limit: int = LIMIT
 ) -> Unexplained[S, C, A] | None:
-    """Check the history of one object; return None if it is linearizable.
+    """Check one object's history. Return a counterexample, or None if it is linearizable.
 
     Args:
-        limit: how many possible states to explore for the answer of one operation, at most.
+        limit: maximum number of configurations to explore per response.
 
     Raises:
         TooManyConfigurations: the search exceeded the limit.
@@ -132,7 +132,7 @@ def check_each(
     specification: Callable[[K], Specification[S, C, A]],
     limit: int = LIMIT,
 ) -> Mapping[K, Unexplained[S, C, A] | TooManyConfigurations]:
-    """Check each object separately; return the failures by key, and the keys for which the search gave up."""
+    """Check each object separately. Return the counterexamples and inconclusive searches by key."""
     found: dict[K, Unexplained[S, C, A] | TooManyConfigurations] = {}
     for part, history in parts.items():
         try:
@@ -146,9 +146,9 @@ def check_each(
 
 
 class _Search(Generic[S, C, A]):
-    """One search. A configuration is a state and the set of pending operations that have taken effect.
+    """One search. A configuration is a state plus the set of linearized pending operations.
 
-    Operations are identified by their position in the history.
+    Operations are identified by their index in the history.
     """
 
     def __init__(
@@ -181,20 +181,20 @@ class _Search(Generic[S, C, A]):
         return None
 
     def _events(self) -> list[tuple[int, bool, int]]:
-        """Return calls and answers by time. At equal times calls come first, so that both orders are possible."""
+        """Return invocations and responses chronologically. Ties put invocations first, to allow both orders."""
         events = []
         for number, operation in enumerate(self._history):
             if operation.answer is None and self._specification.only_reads(operation.call):
-                continue  # an unanswered read has no effect
+                continue  # a read without a response constrains nothing
             events.append((operation.invoked, False, number))
             if operation.returned is not None:
                 events.append((operation.returned, True, number))
         return sorted(events)
 
     def _take_effect(self, wanted: int) -> set[tuple[S, frozenset[int]]]:
-        """Return all configurations that are possible right after this operation has taken effect.
+        """Return all possible configurations right after the target operation is linearized.
 
-        Other pending operations may take effect before it.
+        Other pending operations may be linearized before it.
         """
         reached: set[tuple[S, frozenset[int]]] = set()
         met = set(self._configurations)
@@ -215,7 +215,7 @@ class _Search(Generic[S, C, A]):
         return reached
 
     def _steps(self, state: S, done: frozenset[int]) -> list[tuple[S, frozenset[int]]]:
-        """Return the configurations after one more pending operation takes effect."""
+        """Return the configurations reached by linearizing one more pending operation."""
         steps = []
         reads = []
         for number, operation in self._open.items():
@@ -225,8 +225,8 @@ class _Search(Generic[S, C, A]):
                 if self._specification.only_reads(operation.call):
                     reads.append(number)
                 elif operation.answer is not None or following != state:
-                    # Skip an unanswered operation that changes nothing, as if it never took effect.
+                    # A no-op without a response is skipped, as if it never took effect.
                     steps.append((following, done | {number}))
-        # If the answers of pending reads are correct in this state, let these reads take effect next, and try no other
-        # step. This misses no solution, because reads do not change the state.
+        # Greedily linearize all pending reads that are valid in this state. Reads do not change the state, so this
+        # prunes no solution.
         return [(state, done.union(reads))] if reads else steps

@@ -1,7 +1,7 @@
-"""Random histories of one task, for tests of the checker.
+"""Hypothesis strategies for single-task histories, used to test the checker.
 
-`linearizable` makes a random walk through the specification, records when each operation took effect, and draws
-intervals around these times. `changed` modifies such a history, which may or may not remain linearizable.
+`linearizable` takes a random walk through the specification and draws an interval around each linearization point.
+`mutated` alters such a history, which may or may not remain linearizable.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ History: TypeAlias = tuple[TaskOperation, ...]
 ID = "t1"
 SPECIFICATION = TaskSpecification(ID)
 MOMENT = 10
-"""Time between two operations that take effect one after the other."""
+"""Time between consecutive linearization points."""
 
 
 _CALLS: st.SearchStrategy[Call] = st.sampled_from((Cancel(), Submit("a"), Submit("b"), Read()))
@@ -67,7 +67,7 @@ def linearizable(draw: st.DrawFn, max_size: int = 12) -> History:
             returned = moment + draw(st.integers(0, 4 * MOMENT))
             history.append(Operation(f"c{step}", call, answer, invoked, returned))
     for extra in range(draw(st.integers(0, 2))):
-        # This operation never took effect and was never answered.
+        # This operation never took effect and never returned.
         call = draw(_CALLS)
         history.append(Operation(f"never-{extra}", call, None, draw(st.integers(0, max_size * MOMENT)), None))
     return tuple(draw(st.permutations(history)))
@@ -75,7 +75,7 @@ def linearizable(draw: st.DrawFn, max_size: int = 12) -> History:
 
 @st.composite
 def changed(draw: st.DrawFn, max_size: int = 6) -> History:
-    """Draw a linearizable history, and change one of its operations. The result may or may not be linearizable."""
+    """Draw a linearizable history and mutate one operation. The result may or may not be linearizable."""
     history = list(draw(linearizable(max_size)))
     which = draw(st.integers(0, len(history) - 1))
     operation = history[which]
@@ -102,7 +102,7 @@ def _shifted(operation: TaskOperation, by: int) -> TaskOperation:
 
 
 def _steps(state: State) -> st.SearchStrategy[tuple[Call, Answer]]:
-    """Return the possible next calls with their answers."""
+    """Return a strategy for the next valid call and its response."""
     if state is None:
         return st.sampled_from(
             [(Submit("a"), Accepted(ID)), (Read(), NotFound()), (Submit("a"), Accepted(ID, fresh=False))]
@@ -134,7 +134,7 @@ def _steps(state: State) -> st.SearchStrategy[tuple[Call, Answer]]:
 
 
 def _other_answers(answer: Answer) -> st.SearchStrategy[Answer]:
-    """Return other answers that the same call could get."""
+    """Return a strategy for alternative responses to the same call."""
     same_kind: list[Answer] = [NotFound()]
     match answer:
         case Accepted():

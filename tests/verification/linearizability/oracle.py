@@ -12,7 +12,7 @@ A = TypeVar("A")
 
 
 def explains(history: Sequence[Operation[C, A]], specification: Specification[S, C, A]) -> bool:
-    """Return whether some order explains the history. Unanswered operations may be left out."""
+    """Return whether the history has a linearization. Operations without a response may be omitted."""
     return _goes_on(specification.initial, tuple(history), specification)
 
 

@@ -1,14 +1,12 @@
-"""Specification of one task, against which histories are checked.
+"""Sequential specification of one task.
 
-The specification follows the promises in the README and the table of transitions, and shares no code with the state
-machine.
+It follows the guarantees in the README and the state transition table, and shares no code with the state machine.
 
-The checker looks at each task separately. A task is identified by the request that submitted it, and by its position in
-that request, not by the task id. So the checker notices if the cluster creates two tasks for one request.
+Each task is checked separately. Tasks are keyed by request id and position in the request, not by task id, so the
+checker detects a request that creates duplicate tasks.
 
-The cluster starts and ends attempts by itself. The specification describes this with the operations Occupy and Vacate.
-No client knows exactly when they happened. The history says only that each happened after the submission, and before a
-client first saw its effect.
+Occupy and Vacate are internal operations by which the cluster starts and finishes attempts. Clients cannot observe
+their exact times: the history only places each between the submission and the first observation of its effect.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """An attempt: its token, and its outcome (RUNNING until it ends)."""
+    """An attempt's fencing token and outcome (RUNNING until it finishes)."""
 
     token: FencingToken
     outcome: AttemptOutcome = AttemptOutcome.RUNNING
@@ -35,28 +33,28 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Submit the task. Two requests with the same id but another `content` are in conflict."""
+    """Submit the task. Requests with the same id but different `content` conflict."""
 
     content: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Occupy:
-    """Start an attempt. If the attempt has to wait for its slot, clients still see the task as pending."""
+    """Create an attempt. While it is only prefetched, clients still see the task as pending."""
 
     token: FencingToken
 
 
 @dataclass(frozen=True, slots=True)
 class TakeTurn:
-    """Start to run an attempt that waited for its slot."""
+    """Start running a prefetched attempt."""
 
     token: FencingToken
 
 
 @dataclass(frozen=True, slots=True)
 class Vacate:
-    """End an attempt. `then` is the state of the task after that; None if it is unknown."""
+    """Finish an attempt. `next_state` is the resulting task state, or None if unknown."""
 
     token: FencingToken
     outcome: AttemptOutcome
@@ -65,12 +63,12 @@ class Vacate:
 
 @dataclass(frozen=True, slots=True)
 class Expire:
-    """End the task because it was queued for too long."""
+    """Fail the task because its queue timeout has expired."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Cancel the task. A client does this, or the cluster itself, for example because a dependency has failed."""
+    """Cancel the task, at a client's request or internally, for example after a dependency failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +79,12 @@ class Read:
 Call = Submit | Occupy | TakeTurn | Vacate | Expire | Cancel | Read
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """The task was accepted with this id. `fresh` is false if another call with the same request id had created it."""
+    """The task was accepted. `fresh` is false if another call with the same request id created it."""
 
     task_id: str
     fresh: bool = True
@@ -94,7 +92,7 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """The request was refused, because its id was already used for a different request."""
+    """The request was rejected because its id was already used for a different request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,19 +102,19 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The operation took effect. What the cluster does by itself, such as `Occupy`, always has this answer."""
+    """The operation took effect. This is the response to internal operations such as `Occupy`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """The cancel was recorded. `state` is the task's state after that; None if the client cancelled a whole job."""
+    """The cancellation was recorded. `state` is the resulting task state, or None if a whole job was cancelled."""
 
     state: TaskState | None
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """The task as a client has read it: its id, its state and its attempts."""
+    """The task's id, state and attempts, as read by a client."""
 
     task_id: str
     state: TaskState
@@ -142,10 +140,10 @@ Answer = Accepted | Conflict | Refused | Done | Stopped | Seen | NotFound
 class Task:
     """State of a submitted task.
 
-    A pending task can have an attempt already: the attempt then waits for a slot on which another task still runs.
+    A pending task may already have an attempt, prefetched to a busy slot.
 
     Attributes:
-        cancelling: the task was cancelled during an attempt. This attempt may still succeed, but no other one starts.
+        cancelling: the task was cancelled during an attempt. That attempt may still succeed, but no other starts.
     """
 
     task_id: str
@@ -156,7 +154,7 @@ class Task:
 
     @property
     def has_attempt(self) -> bool:
-        """Return whether there is an attempt that runs or waits for its slot."""
+        """Whether an attempt is running or prefetched."""
         return bool(self.runs) and self.runs[-1].outcome is AttemptOutcome.RUNNING
 
     def __str__(self) -> str:
@@ -164,23 +162,23 @@ class Task:
 
 
 State = Task | None
-"""The state of a task; None before the task is submitted."""
+"""A task's state, or None before submission."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSpecification:
-    """Behaviour of one task.
+    """Sequential specification of one task.
 
     Attributes:
-        task_id: the id of the task; empty if no client has ever seen it. If a submission took effect but got no answer,
-            later reads must show this id.
+        task_id: the task's id, or empty if no client ever saw it. If a submission took effect but its response was
+            lost, later reads must show this id.
     """
 
     task_id: str = ""
     initial: State = None
 
     def after(self, state: State, call: Call, answer: Answer | None) -> Iterable[State]:
-        """Return the possible states after this call with this answer."""
+        """Return the possible states after this call and response."""
         if isinstance(answer, Refused):
             return (state,)
         match call:
@@ -207,7 +205,7 @@ class TaskSpecification:
                 return (replace(state, state=TaskState.FAILED),) if waits else ()
 
     def only_reads(self, call: Call) -> bool:
-        """Return whether calls of this kind never change the task."""
+        """Return whether this call never changes the task."""
         return isinstance(call, Read)
 
     def _submit(self, state: State, call: Submit, answer: Answer | None) -> Iterable[State]:
@@ -246,7 +244,7 @@ def _occupy(task: Task, token: FencingToken) -> Iterable[State]:
 
 
 def _vacate(task: Task, call: Vacate) -> Iterable[State]:
-    # Do not check `task.state`: an attempt may end before the cluster has recorded that it started to run.
+    # Ignore `task.state`: an attempt may finish before the cluster has recorded its start.
     if task.runs[-1:] != (Run(call.token),):
         return ()
     if call.outcome is AttemptOutcome.SUCCEEDED:

@@ -1,4 +1,4 @@
-"""Tests of the checker: a register with known results, and a comparison with the brute-force check."""
+"""Checker tests: register histories with known verdicts, and a comparison with the brute-force oracle."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class Get:
 
 
 class Register:
-    """A register that contains a number, initially 0."""
+    """An integer register, initially 0."""
 
     initial = 0
 
     def after(self, state: int, call: Write | Get, answer: int | None) -> Iterable[int]:
-        """Return the state after the call. Return nothing if a read was answered with another value than ``state``."""
+        """Return the state after the call, or nothing if a read returned a value other than ``state``."""
         if isinstance(call, Write):
             return (call.value,)
         return (state,) if answer in (None, state) else ()

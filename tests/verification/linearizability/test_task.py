@@ -1,4 +1,4 @@
-"""Hand-written histories of one task: wrong ones must be rejected, and unusual but correct ones accepted."""
+"""Hand-written single-task histories: invalid ones must be rejected, and unusual but valid ones accepted."""
 
 from __future__ import annotations
 
@@ -33,13 +33,12 @@ SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.
 LOST = AttemptOutcome.LOST
 ONE, TWO, THREE = FencingToken(1, 4), FencingToken(1, 9), FencingToken(2, 1)
 END = 1_000
-"""Time of the final read. It shows the start and the end of every attempt."""
+"""Time of the final read, which observes every attempt's start and finish."""
 
 H = list[TaskOperation]
 
 
 def op(call: Call, answer: Answer | None, invoked: int, returned: int | None) -> TaskOperation:
-    """Return an operation."""
     return Operation("c", call, answer, invoked, returned)
 
 
@@ -49,7 +48,7 @@ def submitted(invoked: int = 0, returned: int = 1, *, fresh: bool = True, task_i
 
 
 def occupied(token: FencingToken = ONE, until: int = END) -> TaskOperation:
-    """Return the start of an attempt."""
+    """Return an operation that starts an attempt."""
     return op(Occupy(token), Done(), 0, until)
 
 
@@ -59,7 +58,7 @@ def vacated(
     token: FencingToken = ONE,
     until: int = END,
 ) -> TaskOperation:
-    """Return the end of an attempt."""
+    """Return an operation that finishes an attempt."""
     return op(Vacate(token, outcome, then), Done(), 0, until)
 
 
@@ -69,7 +68,7 @@ def seen(state: TaskState, *runs: Run, at: int, until: int | None = None) -> Tas
 
 
 def run(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = ONE) -> Run:
-    """Return an attempt in the form in which the answer to a read contains it."""
+    """Return an attempt as it appears in a read response."""
     return Run(token, outcome)
 
 

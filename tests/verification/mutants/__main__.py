@@ -1,6 +1,6 @@
-"""Command line of the mutation tests; ``scripts/mutants`` runs it.
+"""Mutation testing CLI, run by ``scripts/mutants``.
 
-Exit codes: 0 if every mutant was killed, 1 if one survived or a patch no longer applies, 2 for wrong arguments.
+Exit codes: 0 if every mutant was killed, 1 if one survived or a patch no longer applies, 2 on a usage error.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _tried(mutants: Sequence[Mutant], jobs: int, seeds: int) -> list[Result]:
         print(f"{count}/{len(mutants)} {result.mutant.name}: {_fate(result)}", file=sys.stderr, flush=True)
 
     with tempfile.TemporaryDirectory(prefix="mutants-") as scratch:
-        # Resolve symbolic links. On macOS, the temporary directory is one, and the copied code compares real paths.
+        # On macOS, the temporary directory is behind a symlink, and the copied code compares real paths.
         return list(Campaign(ROOT, Path(scratch).resolve(), seeds).run(mutants, jobs, report))
 
 
@@ -82,7 +82,7 @@ def _table(results: Sequence[Result]) -> Iterator[str]:
     yield "|---|---|---|---|---:|---:|"
     for result in results:
         mutant = result.mutant
-        # A bar or a newline would end the table cell.
+        # A pipe or newline would break the Markdown table.
         fate = " ".join(_fate(result).replace("|", "/").split())
         seeds = str(result.tried) if result.tried else ""
         yield f"| {mutant.name} | {mutant.file} | {mutant.breaks} | {fate} | {seeds} | {result.took_s:.0f} |"

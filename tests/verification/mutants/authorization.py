@@ -1,4 +1,4 @@
-"""Mutants of who may do what: the table of roles, the gate, owners, and the certificates of workers."""
+"""Access control mutants: role permissions, authorization, task ownership and worker certificates."""
 
 from __future__ import annotations
 

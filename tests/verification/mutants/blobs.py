@@ -1,4 +1,4 @@
-"""Mutants that store blobs on too few nodes, or delete them too early."""
+"""Mutants that under-replicate blobs or delete them prematurely."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the checks on each mutant until one check fails. Each mutant has its own copy of the tree."""
+"""Runs each mutant's checks, in a private copy of the source tree, until one fails."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Do
 
 COPIED = ("raftd", "raftctl", "tests", "pyproject.toml")
 SOAK_SEEDS_PER_SEED = 6
-"""The soak test (tests/raftd/raft/soak.py) runs this many seeds in the time in which the simulator runs one."""
+"""Soak test seeds (tests/raftd/raft/soak.py) that take as long as one simulator seed."""
 HANGS = "HangsForEver"
 
 
@@ -27,11 +27,11 @@ class Result:
     """Result for one mutant.
 
     Attributes:
-        check: the check that detected the mutant; empty if none did.
-        by: the invariant or the test that failed.
-        tried: how many seeds of that check ran; 0 if the check uses no seeds.
-        message: the error message.
-        problem: why there is no result: the patch does not apply, or is not valid code.
+        check: the check that killed the mutant; empty if it survived.
+        killed_by: the invariant or test that failed.
+        seed_count: seeds run by that check; 0 if it uses none.
+        message: the failure message.
+        problem: why there is no verdict, such as a patch that does not apply or is invalid.
     """
 
     mutant: Mutant
@@ -44,7 +44,7 @@ class Result:
 
     @property
     def killed(self) -> bool:
-        """Return whether a check has failed because of the patch."""
+        """Whether the patch caused a check to fail."""
         return bool(self.check) and not self.problem
 
 
@@ -57,12 +57,12 @@ class _Verdict:
 
 
 class Campaign:
-    """Tests the mutants of one source tree. Each mutant is applied to its own copy of the tree.
+    """Tests mutants against one source tree.
 
     Args:
         root: the source tree; never modified.
-        scratch: an empty directory for the copies.
-        seeds: how many seeds the simulator tries at most. The soak test, which is faster, tries more in the same time.
+        scratch: an empty directory for the patched copies.
+        seeds: maximum number of simulator seeds. The faster soak test runs proportionally more.
     """
 
     def __init__(self, root: Path, scratch: Path, seeds: int) -> None:
@@ -74,7 +74,7 @@ class Campaign:
         copy_tree(root, self._base)
 
     def run(self, mutants: Sequence[Mutant], jobs: int, report: Callable[[Result], None]) -> Iterator[Result]:
-        """Test the mutants, and yield the results in the same order. Call ``report`` as soon as a result is known."""
+        """Test the mutants and yield their results in order. ``report`` is called as each one completes."""
 
         def one(mutant: Mutant) -> Result:
             began_s = time.monotonic()
@@ -128,14 +128,14 @@ class Campaign:
         return (check, "--seeds", "0", str(seeds), *focus)
 
     def _is_sound(self, words: tuple[str, ...]) -> bool:
-        """Return whether the original code, without a mutation, passes the check with this command line."""
+        """Return whether the unmutated code passes the check with these arguments."""
         if words not in self._sound:
             self._sound[words] = _run(self._base, words).by is None
         return self._sound[words]
 
 
 def _same_again(words: tuple[str, ...], verdict: _Verdict) -> tuple[str, ...]:
-    """Return the command line of a check that repeats only the failed seed or the failed test."""
+    """Return the arguments that rerun only the failed seed or test."""
     check, *rest = words
     if check == TESTS:
         return (check, "--", str(verdict.by))
@@ -143,7 +143,7 @@ def _same_again(words: tuple[str, ...], verdict: _Verdict) -> tuple[str, ...]:
 
 
 def _run(tree: Path, words: Sequence[str]) -> _Verdict:
-    """Run one kind of check in a separate process."""
+    """Run one check in a subprocess."""
     ran = subprocess.run(
         [sys.executable, "-m", "tests.verification.mutants.checks", *words],
         cwd=tree,

@@ -1,4 +1,4 @@
-"""All mutants, in the order in which they are tested and shown."""
+"""All mutants, in test and report order."""
 
 from __future__ import annotations
 

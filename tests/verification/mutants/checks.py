@@ -1,8 +1,7 @@
-"""Runs one kind of check on the source code in the current directory.
+"""Runs one check against the source tree in the current directory.
 
-``campaign`` starts it as ``python -m tests.verification.mutants.checks``. It repeats the check with different random
-seeds until it fails, and reports the broken invariant. It prints a line of JSON before each seed and one for the
-result. If the process hangs, ``campaign`` therefore knows the seed.
+``campaign`` starts this module as a subprocess. It tries successive seeds until one fails, and reports the violated
+invariant. It prints a JSON line for the result, and one before each seed so that ``campaign`` can tell which seed hung.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from tests.verification.sim.plan import plan_of
 from tests.verification.sim.world import run
 
 SEED_LIMIT_S = 120
-"""Time limit of one seed. Normal seeds take less than 12 s, so only an infinite loop reaches the limit."""
+"""Per-seed timeout. Normal seeds take less than 12 s, so only an infinite loop reaches it."""
 MEMORY_BYTES = 4 << 30
 ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
 BOUND = Bound(proposals=1, losses=0, crashes=0, states=60_000)
 NOT_A_RULE = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
-"""Errors of a faulty patch. A check that fails with one of them has not detected a broken rule."""
+"""Exceptions that indicate a faulty patch and do not count as a kill."""
 _FAULTY_PATCH = re.compile(
     r"^(E +|[ |]*)(Name|Import|ModuleNotFound|Syntax|UnboundLocal|Attribute|Type)Error: (?!.*'NoneType').*",
     re.MULTILINE,
@@ -59,7 +58,7 @@ class Mistaken(Exception):
 
 
 def main(words: list[str]) -> int:
-    """Run one kind of check; the last line of output is its result."""
+    """Run one check. The last output line is its result."""
     parser = argparse.ArgumentParser()
     parser.add_argument("check")
     parser.add_argument("--seeds", type=int, nargs=2, default=(0, 1))
@@ -116,7 +115,7 @@ def _simulate(seed: int, focus: str | None) -> None:
 
 def _soak(seed: int) -> None:
     try:
-        # With every second seed, the members change much more often.
+        # Odd seeds change membership much more often.
         soak(seed // 2, busy=bool(seed % 2))
     except Exception as error:
         raise _named(error) from error
@@ -158,7 +157,7 @@ def _test(paths: list[str]) -> None:
 
 
 def _named(error: Exception) -> Exception:
-    """Return ``Mistaken`` if the patch is not valid code, and otherwise ``Found`` with a short name of the failure."""
+    """Classify an exception as ``InvalidPatch``, or as ``CheckFailed`` with a short failure name."""
     if isinstance(error, NOT_A_RULE):
         return Mistaken(repr(error))
     named = _INVARIANT.match(str(error))

@@ -1,4 +1,4 @@
-"""Mutants of what clients rely on: a task runs once, its result is its own, and a backup has all that was accepted."""
+"""Mutants of client guarantees: no duplicate execution, correctly attributed results and complete backups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants of ``raftd.raft``: rules of terms, votes and roles."""
+"""Leader election mutants for ``raftd.raft``: terms, votes and roles."""
 
 from __future__ import annotations
 
@@ -196,8 +196,8 @@ MUTANTS = (
         "restart with a lower term than the log after a torn write",
         "the node's term is never lower than the term of its last entry",
         (Edit(STATE, "self.term = max(hard_state.term, self.log.last_term)", "self.term = hard_state.term"),),
-        # The error needs a crash that keeps a new entry, but loses the node's new term. A unit test has such a crash.
-        # It cannot happen in the simulator, where the log writes both in one record, and it is rare in the soak test.
+        # This needs a crash that persists a new entry but loses the new term, which a unit test provides. It is rare in
+        # the soak test, and impossible in the simulator, whose WAL writes both in one record.
         checks=(TESTS,),
         tests=("tests/raftd/raft/test_durability.py",),
     ),

@@ -1,4 +1,4 @@
-"""Applies patches to the functions of this process, without changing a file. The Raft lab switches rules off so."""
+"""Patches functions in the running process without modifying files. The Raft lab uses this to disable rules."""
 
 import importlib
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def patched_source(file: str, edits: tuple[Edit, ...]) -> str:
-    """Return the text of a file after those of the edits that belong to it."""
+    """Return a file's source with its edits applied."""
     source = (ROOT / file).read_text("utf-8")
     for edit in edits:
         if edit.file == file:
@@ -23,7 +23,7 @@ def patched_source(file: str, edits: tuple[Edit, ...]) -> str:
 
 @contextmanager
 def patched(edits: tuple[Edit, ...]) -> Iterator[None]:
-    """Run the block with these edits. Only edits in the body of a plain function or method have an effect."""
+    """Apply the edits for the duration of the block. Only edits within plain function or method bodies take effect."""
     with ExitStack() as undo:
         for file in {edit.file for edit in edits}:
             for function, code in _replacements(file, edits):
@@ -40,7 +40,7 @@ def _replacements(file: str, edits: tuple[Edit, ...]) -> list[tuple[FunctionType
 
 
 def _functions_in(owner: object, body: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
-    """Return the functions of a module or a class, each with its code in the compiled body."""
+    """Yield each function of a module or class, paired with its code object from the compiled body."""
     for code in body.co_consts:
         if isinstance(code, CodeType):
             found = vars(owner).get(code.co_name)

@@ -1,6 +1,6 @@
-"""Mutants of ``raftd.raft``: rules of membership changes, leadership transfer and snapshots.
+"""Mutants for ``raftd.raft``: membership changes, leadership transfer and snapshots.
 
-The exploration (tests/raftd/raft/exploration.py) has no such events, so it cannot detect these mutants.
+State space exploration (tests/raftd/raft/exploration.py) does not model these events, so it cannot kill these mutants.
 """
 
 from __future__ import annotations

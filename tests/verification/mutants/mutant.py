@@ -10,12 +10,12 @@ SOAK = "soak"
 EXPLORATION = "exploration"
 TESTS = "tests"
 CHECKS = (TESTS, SOAK, SIMULATOR, EXPLORATION)
-"""The order in which checks run: the quickest first. The simulator needs minutes for a mutant that it misses."""
+"""Checks in execution order, fastest first. The simulator spends minutes on a mutant that it misses."""
 
 
 @dataclass(frozen=True)
 class Edit:
-    """A text that occurs exactly once in a file, and its replacement."""
+    """A string that occurs exactly once in a file, and its replacement."""
 
     file: str
     old: str
@@ -24,15 +24,15 @@ class Edit:
 
 @dataclass(frozen=True)
 class Mutant:
-    """One broken rule.
+    """A patch that breaks one rule.
 
     Attributes:
-        name: what the broken code does.
-        breaks: the correct rule.
+        name: what the mutated code does.
+        breaks: the rule that it violates.
         edits: the patch.
-        checks: checks that may detect the broken rule. Checks that never run the patched code are left out.
+        checks: checks that may kill the mutant. Those that never run the patched code are omitted.
         tests: unit test files, for rules that no other check covers.
-        focus: problem area that the simulator's plans concentrate on (see ``sim.plan``); None for random plans.
+        focus: the simulator scenario (see ``sim.plan``); None for random plans.
     """
 
     name: str
@@ -44,12 +44,12 @@ class Mutant:
 
     @property
     def file(self) -> str:
-        """The file that the patch changes first."""
+        """The first patched file."""
         return self.edits[0].file
 
 
 class DoesNotApply(Exception):
-    """The code has changed, so that the patch no longer applies."""
+    """The patch no longer applies to the code."""
 
 
 def apply(mutant: Mutant, root: Path) -> None:
@@ -64,8 +64,8 @@ def apply(mutant: Mutant, root: Path) -> None:
 
 
 def blind(part: str) -> Edit:
-    """Disable the invariants for a part of the Raft state (tests/raftd/raft/invariants.py).
+    """Disable the invariants for one part of the Raft state (tests/raftd/raft/invariants.py).
 
-    They would detect the mutant at once. Without them, a check must notice what the mutant does to the cluster.
+    They would kill the mutant immediately. Without them, a check must detect its effect on the cluster.
     """
     return Edit("tests/raftd/raft/invariants.py", f"*_broken_in_{part}(state)", "*()")

@@ -1,6 +1,6 @@
-"""Mutants of ``raftd.node``, ``raftd.executor``, ``raftd.codec`` and ``raftd.services``.
+"""Mutants for ``raftd.node``, ``raftd.executor``, ``raftd.codec`` and ``raftd.services``.
 
-They break rules of the node's main loop, its reads and snapshots, and the executors' leases.
+They target the node's main loop, reads, snapshots and executor leases.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Mutants of the rules for copies of data directories, and for what is left after a majority of the disks is lost."""
+"""Mutants for the detection of copied data directories, and for disaster recovery after losing most disks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants of ``raftd.raft``: rules of appending, committing and reading."""
+"""Log replication mutants for ``raftd.raft``: appends, commits and reads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ LOG = "raftd/raft/log.py"
 STATE = "raftd/raft/raft_state.py"
 QUORUM = "raftd/raft/quorum.py"
 WHERE = (SIMULATOR, SOAK, TESTS)
-"""The checks for rules that depend on timeouts. The exploration is left out, because it has no clock."""
+"""Checks for rules that depend on timeouts. State space exploration is omitted because it has no clock."""
 LOST_ENTRIES_TESTS = ("tests/raftd/raft/test_lost_entries.py",)
 
 MUTANTS = (
@@ -18,8 +18,8 @@ MUTANTS = (
         "acknowledge the last index of its own log",
         "a follower acknowledges only entries that match the append, not later ones in its log",
         (Edit(FOLLOWER, "_accept(state, message, last_matched)", "_accept(state, message, log.last_index)"),),
-        # The simulator rarely detects this. The mutant does harm only if the follower's log ends with entries that the
-        # leader does not have, and the first append of a new leader usually removes such entries.
+        # The simulator rarely kills this mutant. It matters only if the follower has trailing entries that the leader
+        # does not, and a new leader's first append usually truncates those.
         checks=tuple(check for check in CHECKS if check != "simulator"),
     ),
     Mutant(

@@ -1,4 +1,4 @@
-"""Mutants of ``raftd.scheduler``: rules of dependencies, the queue, slots, nodes, settings and deleted tasks."""
+"""Mutants for ``raftd.scheduler``: dependencies, queueing, slots, nodes, settings and purging."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants of ``raftd.scheduler`` that break rules for a single task on a single slot."""
+"""Mutants for ``raftd.scheduler``: the lifecycle of a single task on a single slot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants of ``raftd.storage``: each patch breaks one rule of the log, the snapshots or the identity of a node."""
+"""Mutants for ``raftd.storage``: the WAL, snapshots and node identity."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Tests that every mutant's patch still applies, and that ``Campaign``, which tests the mutants, judges them correctly.
+"""Tests that every mutant's patch still applies, and that ``Campaign`` reaches the right verdicts.
 
-``scripts/mutants`` tries all mutants. Tests that try one are marked `nightly`: each runs a check on a copy of the tree.
+``scripts/mutants`` runs all mutants. Tests that run one are marked `nightly`, because each checks a copy of the tree.
 """
 
 from __future__ import annotations
