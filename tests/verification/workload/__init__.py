@@ -1,6 +1,6 @@
-"""Workload test: clients use a real cluster while its nodes are killed, paused and partitioned, and an audit follows.
+"""Fault injection on a real cluster: clients run while nodes are killed, paused and partitioned; an audit follows.
 
-`run` starts everything, ``scripts/workload`` is its command line, and `audit` lists violations. The history file
-records all requests, answers and faults; the ledger file records what the tasks really did. An audit can therefore be
-repeated without the cluster.
+`run` orchestrates a run, ``scripts/workload`` is its CLI, and `audit` reports violations. The history file records all
+requests, responses and faults, and the ledger file records what the tasks actually did, so an audit can be repeated
+offline.
 """

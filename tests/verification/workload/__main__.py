@@ -1,6 +1,6 @@
-"""Command line of the workload; ``scripts/workload`` runs it.
+"""Workload CLI, run by ``scripts/workload``.
 
-Exit codes: 0 if all checks passed, 1 if a check failed, 2 for wrong arguments.
+Exit codes: 0 if all checks pass, 1 if one fails, 2 on a usage error.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def _on_a_new_cluster(work: Callable[[ProcessCluster], R], *options: str, config
             cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s", *options)
             cluster.run(
                 "settings", "tasks_kept=1000000"
-            )  # the calls of `map` would displace the audited tasks
+            )  # otherwise `map` calls would evict the audited tasks
             report = work(cluster)
             held = not report.failures
             return report

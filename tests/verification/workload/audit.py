@@ -1,6 +1,6 @@
-"""Checks after a run: answers to clients, the cluster's task records and the ledger must agree.
+"""Post-run audit: client responses, the cluster's task records and the ledger must agree.
 
-Each check lists its violations. The checks read only a history and a ledger.
+Each check reads only the history and the ledger, and yields its violations.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from tests.verification.workload.operations import CASCADED, stopped_by_cluster,
 
 LEASE_S = 6
 FAULT_LASTS_S = 4 * LEASE_S
-"""For this long after the end of a fault, a node may still lose its attempts because of the fault.
+"""How long after a fault is healed it can still cause lost attempts.
 
-For example, the node could not renew its lease during the fault, and the lease expires later. A new leader first gives
-every node another full lease. The time is long enough for a slow machine.
+For example, a lease that could not be renewed during the fault expires later, and a new leader first grants every node
+another full lease. The value allows for a slow machine.
 """
 
 _CHANGES = frozenset({"succeeded", "failed", "cancelled"})
@@ -40,10 +40,10 @@ _NEVER = 1 << 62
 
 
 def audit(events: Sequence[Event], ledger: Ledger, clock_offset_ns: int) -> list[str]:
-    """Return all violations, as messages.
+    """Return a message for each violation.
 
     Args:
-        clock_offset_ns: wall clock minus the monotonic clock of the history.
+        clock_offset_ns: wall clock minus the history's monotonic clock.
     """
     books = _Books(events, ledger, clock_offset_ns)
     found = [
@@ -63,7 +63,7 @@ def audit(events: Sequence[Event], ledger: Ledger, clock_offset_ns: int) -> list
 
 @dataclass(frozen=True, slots=True)
 class _FaultTime:
-    """A fault with its start and end, in wall clock time."""
+    """The wall-clock interval in which a fault can affect attempts."""
 
     words: str
     touched: frozenset[str]
@@ -72,7 +72,7 @@ class _FaultTime:
 
 
 class _Books:
-    """The history of a run, indexed for the checks."""
+    """Indexes a run's history and checks it."""
 
     def __init__(self, events: Sequence[Event], ledger: Ledger, clock_offset_ns: int) -> None:
         self._events = events
@@ -123,7 +123,7 @@ class _Books:
             yield f"recorded, but not acknowledged: {request_id}"
 
     def not_ended(self) -> Iterator[str]:
-        """Find tasks that should have ended, but have not."""
+        """Find tasks that never finished."""
         for task in self._record.values():
             if not task.state.terminal:
                 yield f"not ended: {task.task_id} of {task.request_id} is {task.state}"
@@ -131,7 +131,7 @@ class _Books:
     # --- executions ---------------------------------------------------------------------------------------------------
 
     def overlapping(self) -> Iterator[str]:
-        """Find tasks with two attempts at once: the first one wrote to the ledger after the start of the second one."""
+        """Find concurrent attempts of a task: one wrote to the ledger after its successor started."""
         for task_id, executions in self._ledger.items():
             for execution in executions:
                 whats = [line.what for line in execution.lines]
@@ -152,7 +152,7 @@ class _Books:
                     yield f"tokens of {task_id} decreased: {one.token}, then {other.token}"
 
     def not_in_the_record(self) -> Iterator[str]:
-        """Find attempts that ran according to the ledger, but that the task records do not contain."""
+        """Find attempts that appear in the ledger but not in the task records."""
         for task_id, executions in self._ledger.items():
             task = self._record.get(task_id)
             if task is None:
@@ -194,15 +194,14 @@ class _Books:
             case AttemptOutcome.FAILED:
                 return "" if last_word in (FAIL, DIE) else "the ledger has no failure of it"
             case AttemptOutcome.CRASHED if last_word == DIE:
-                return ""  # possible, because the workload asked this task to kill its own process
+                return ""  # the workload told this task to kill its own process
             case AttemptOutcome.TIMED_OUT:
                 timeout_ms = asked["run_timeout_ms"]
                 lasted_ms = attempt.ended_at_ms - attempt.started_at_ms
                 started = attempt.started_at_ms > 0
                 return "" if started and 0 < timeout_ms <= lasted_ms else f"it lasted {lasted_ms} ms"
             case AttemptOutcome.CANCELLED:
-                # An attempt can also be cancelled without a request: a node that is being stopped returns its tasks to
-                # the queue.
+                # Cancellation does not require a request: a stopping node also requeues its tasks.
                 return (
                     "" if self._was_cancelled(task) or self._was_struck(attempt) else "no client cancelled it"
                 )
@@ -219,7 +218,7 @@ class _Books:
         charged = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
         timeout_ms = asked.get("run_timeout_ms") or math.inf
         failures = sum(
-            # An attempt that is being stopped for its run timeout is a failure, also if its node is lost meanwhile.
+            # An attempt that exceeded its run timeout is a failure, even if its node is lost while stopping it.
             attempt.outcome in charged or attempt.ended_at_ms - attempt.occupied_at_ms >= timeout_ms
             for attempt in task.attempts
         )
@@ -234,7 +233,7 @@ class _Books:
         return bool(asked_for & self._cancels) or stopped_by_cluster(task)
 
     def _was_struck(self, attempt: AttemptView) -> bool:
-        # A lost attempt ends when its node was last heard, shortly before the fault.
+        # A lost attempt's end time is its node's last contact, shortly before the fault.
         last_ms = attempt.ended_at_ms + (1000 * LEASE_S if attempt.outcome is AttemptOutcome.LOST else 0)
         return any(
             attempt.node in fault.touched
@@ -248,8 +247,8 @@ class _Books:
     def out_of_turn(self) -> Iterator[str]:
         """Find violated dependencies.
 
-        A task must not start before its dependencies have ended. If a dependency had to succeed and did not, the task
-        must be cancelled without running. Only such a dependency may be the reason of a cancellation.
+        A task must not start before its dependencies finish. If a dependency had to succeed and did not, the task must
+        be cancelled without running. No other dependency may be given as the cancellation reason.
         """
         ended = {event.about: index for event, index, change in self._told() if change in _CHANGES}
         running = [(event.about, index) for event, index, change in self._told() if change == "running"]
@@ -272,7 +271,7 @@ class _Books:
                 yield f"cancelled although its dependencies succeeded: {task.task_id}, {task.reason}"
 
     def _tasks_of(self, name: str) -> tuple[str, ...]:
-        """Return the id of the task, or the ids of all tasks of the job, that ``name`` identifies."""
+        """Resolve a task or job id to task ids."""
         jobs = (self._acknowledged[request_id] for request_id, job in self._job_ids.items() if job == name)
         return next(jobs, (name,))
 
@@ -281,12 +280,12 @@ class _Books:
         return all(task is not None and task.state is TaskState.SUCCEEDED for task in found)
 
     def _wrote_before_the_end(self, task_id: str, other: str) -> bool:
-        """Return whether a task began before another one ended, according to their lines in the ledger."""
+        """Return whether the ledger shows a task starting before another finished."""
         first = min((one.lines[0].place for one in self._ledger.get(task_id, ())), default=_NEVER)
         return first < max((one.lines[-1].place for one in self._ledger.get(other, ())), default=-1)
 
     def wrong_results(self) -> Iterator[str]:
-        """Find results that are missing or come from another attempt than the one that succeeded."""
+        """Find results that are missing or did not come from the successful attempt."""
         results = {
             event.about: event.answer["result"]
             for event in self._events
@@ -302,7 +301,7 @@ class _Books:
                 yield f"the result of {task.task_id} is {results.get(task.task_id)!r:.80}, not {expected!r:.80}"
 
     def _told(self) -> Iterator[tuple[Event, int, str]]:
-        """Yield the changes that the watch received, in order, with their log index."""
+        """Yield the watch events in order, each with its log index and change type."""
         for event in self._events:
             if event.what == WATCH and event.answer is not None and "index" in event.answer:
                 yield event, event.answer["index"], event.answer["change"]
@@ -310,7 +309,7 @@ class _Books:
     # --- watch --------------------------------------------------------------------------------------------------------
 
     def wrong_watch(self) -> Iterator[str]:
-        """Find changes that the watch reported in the wrong order or twice, or that it left out without notice."""
+        """Find watch events that were reordered, duplicated or silently dropped."""
         changes = [event for event in self._events if event.what == WATCH and event.answer is not None]
         gap = any(event.answer is not None and event.answer.get("gap") for event in changes)
         last_index = 0
@@ -324,7 +323,7 @@ class _Books:
             told[event.about].append((index, change))
         for task in self._record.values() if not gap and changes else ():
             seen = Counter(change for _, change in told[task.task_id])
-            # An attempt that only waited for its slot was never reported as running, and has no start time.
+            # An attempt that was only prefetched is never reported as running, and has no start time.
             expected = {"submitted": 1, "running": sum(one.occupied_at_ms > 0 for one in task.attempts)}
             if (
                 any(seen[change] != count for change, count in expected.items())

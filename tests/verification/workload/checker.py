@@ -1,4 +1,4 @@
-"""Checks of the mixed workload. They get each fact when it is reported, because the cluster soon forgets it."""
+"""Online checks for the mixed workload. Observations are checked on arrival, because tasks are soon evicted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_GROWTH = 1.1
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What a node uses at a time of the run. `age_s` is the time since its process was first seen."""
+    """A node's resource usage at one point in the run. `age_s` is the time since its process was first seen."""
 
     at_s: float
     node: str
@@ -29,7 +29,7 @@ class Sample:
 
 
 class Checker:
-    """Calls `violation` for each fact that is wrong, or contradicts an earlier one. Thread-safe; does no I/O."""
+    """Calls `on_violation` for each invalid or contradictory observation. Thread-safe; does no I/O."""
 
     def __init__(self, violation: Callable[[str], None]) -> None:
         self._violation = violation
@@ -41,18 +41,18 @@ class Checker:
         self._counts: Counter[str] = Counter()
 
     def count(self, what: str, number: int = 1) -> None:
-        """Add to a figure of the report."""
+        """Increment a report counter."""
         with self._lock:
             self._counts[what] += number
 
     def figures(self) -> str:
-        """Return how much has been checked so far."""
+        """Summarize what has been checked so far."""
         with self._lock:
             counts = {"tasks ended": len(self._ends), "scheduled runs": len(self._runs), **self._counts}
         return ", ".join(f"{count:,} {what}" for what, count in counts.items())
 
     def acknowledged(self, task_ids: Iterable[str]) -> None:
-        """Expect these new tasks to end."""
+        """Expect these new tasks to finish."""
         with self._lock:
             for task_id in task_ids:
                 if task_id in self._expected:
@@ -60,14 +60,14 @@ class Checker:
                 self._expected.add(task_id)
 
     def scheduled(self, task_id: str, date_ms: int) -> None:
-        """Expect a run of the schedule to end, and to be the only one for its date."""
+        """Expect a scheduled run to finish, and to be the only one for its fire time."""
         with self._lock:
             self._expected.add(task_id)
             if (first := self._runs.setdefault(date_ms, task_id)) != task_id:
                 self._violation(f"two runs for the date {date_ms}: {first} and {task_id}")
 
     def ended(self, task: TaskView, *, by_watch: bool = False) -> None:
-        """Check the end of a task. Reads may repeat an end, but the watch announces it only once."""
+        """Check a finished task. Reads may report it repeatedly, but the watch only once."""
         with self._lock:
             if by_watch:
                 if task.task_id in self._announced:
@@ -90,7 +90,7 @@ class Checker:
             self.count("bytes read", len(found))
 
     def paused(self, job_id: str, before: set[FencingToken], after: set[FencingToken]) -> None:
-        """Compare the attempts of a job at the start of its pause with those at the end."""
+        """Check that a job started no attempts while it was paused."""
         self.count("pauses of jobs")
         if after - before:
             self._violation(f"started while paused: {job_id} has the new attempts {sorted(after - before)}")
@@ -98,11 +98,11 @@ class Checker:
     def backup(
         self, backup: BackupContents, task_ids: Iterable[str], outputs: Mapping[str, tuple[str, str]]
     ) -> None:
-        """Compare a backup with what clients knew before it started.
+        """Check that a backup contains everything acknowledged before it started.
 
         Args:
-            task_ids: the acknowledged tasks that cannot have expired.
-            outputs: by task id, the name and digest of the output file of tasks that had succeeded.
+            task_ids: acknowledged tasks that cannot have expired.
+            outputs: task id -> (name, digest) of the output file, for tasks that had succeeded.
         """
         self.count("backups")
         tasks: dict[str, model.Task] = {}
@@ -124,7 +124,7 @@ class Checker:
                     self._violation(f"wrong or missing file in backup: {task_id}:{name}")
 
     def finish(self, ledger: Ledger) -> None:
-        """Check that all tasks have ended, and that their ends agree with what the programs have written."""
+        """Check that all tasks finished, with outcomes that match the ledger."""
         for task_id in sorted(self._expected - self._ends.keys()):
             self._violation(f"lost: {task_id} was acknowledged, but has not ended")
         for task_id in sorted(ledger.keys() - self._expected):
@@ -141,7 +141,7 @@ class Checker:
                 self._violation(f"the ledger contradicts the end of {task_id}: {last}")
 
     def growth(self, what: str, samples: Sequence[Sample], for_s: float, *, enforced: bool) -> list[str]:
-        """Compare the means of the last two quarters of the run. Return the lines for the report."""
+        """Check for leaks by comparing mean usage in the run's last two quarters. Return report lines."""
         quarters = [[one for one in samples if int(4 * one.at_s / for_s) == number] for number in (2, 3)]
         if not all(quarters):
             if enforced:

@@ -1,7 +1,7 @@
-"""Clients of a workload run: they submit, repeat requests, cancel and read, and record every answer.
+"""Workload clients that submit, resend, cancel and read, and record every response.
 
-Their choices are random, drawn from the plan's seed. A client also repeats requests of other clients, cancels and reads
-their tasks, and submits tasks that depend on them.
+Their random choices derive from the plan's seed. Clients also resend each other's requests, and cancel, read and depend
+on each other's tasks.
 """
 
 from __future__ import annotations
@@ -39,31 +39,31 @@ from tests.verification.workload.history import (
 )
 
 CALL_S = 4.0
-"""How long a client waits for an answer before it retries or sends another request."""
+"""How long a client waits for a response before retrying or moving on."""
 RESULT_S = 60.0
 MAP_COUNT = 3_000
 MAP_PAUSE_S = 1.0
 DIRECTLY = (("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 500))
 BACKLOG_COUNT = 30
-"""Clients submit nothing new while this many tasks are unfinished.
+"""Clients stop submitting while this many tasks are unfinished.
 
-Otherwise, most tasks would stay in the queue until the end of the run, and would not test anything.
+Otherwise most tasks would stay queued for the whole run and test nothing.
 """
 
 DURATIONS_MS = ((60, (0, 0)), (25, (50, 300)), (10, (1_000, 2_500)), (5, (7_000, 9_000)))
 """Weights and ranges of task durations; some tasks outlive a lease."""
 AFTER_CHANCE = 0.3
-"""Share of requests with dependencies."""
+"""Fraction of requests with dependencies."""
 SIZES = ((16, 0), (2, 6_000), (2, 60_000), (1, 250_000))
-"""Weights and sizes of inputs and results; those of more than 4096 bytes are not in the log."""
+"""Weights and sizes of inputs and results. Those above 4096 bytes are stored outside the log."""
 
 
 @dataclass(slots=True)
 class Request:
-    """A request that a client has sent, perhaps more than once.
+    """A request that has been sent at least once.
 
     Attributes:
-        task_ids, job_id: from the acknowledgement; empty before it.
+        task_ids, job_id: empty until the request is acknowledged.
     """
 
     submission: m.Submission
@@ -81,7 +81,7 @@ class Request:
         return 1 if array is None else array.size
 
     def asked(self) -> dict[str, Any]:
-        """Return the facts about the request that the audit needs."""
+        """Return the request parameters that the audit needs."""
         one = self.submission
         _, duration_ms, failing, dying, result_bytes = one.args
         after = [[other.id, str(other.condition)] for other in one.after]
@@ -101,7 +101,7 @@ class Request:
 
 @dataclass(slots=True)
 class Shared:
-    """State that all clients of a run share."""
+    """State shared by all clients in a run."""
 
     seed: int
     endpoints: Endpoints
@@ -117,12 +117,12 @@ class Shared:
         return [one for one in self.requests if one.task_ids]
 
     def backlog(self) -> int:
-        """Return the number of unfinished tasks, according to the changes that `watch` has received."""
+        """Return the number of unfinished tasks, as observed by `watch`."""
         return sum(len(one.task_ids) for one in self.requests) - len(self.ended)
 
 
 class Client:
-    """A client that sends random requests. It ends after `Shared.stopping` is set and its last request is answered."""
+    """Sends random requests until `SharedState.stopping` is set and its last request has completed."""
 
     def __init__(self, shared: Shared, number: int) -> None:
         self._shared = shared
@@ -132,7 +132,7 @@ class Client:
         self._channels: dict[str, aio.Channel] = {}
 
     async def run(self) -> None:
-        """Send one request after the other, with random pauses, until `Shared.stopping` is set."""
+        """Send requests sequentially, with random think times."""
         random, stopping = self._random, self._shared.stopping
         try:
             async with AsyncClient(self._shared.endpoints, timeout_s=CALL_S) as client:
@@ -146,10 +146,10 @@ class Client:
 
     async def _ask(self, client: AsyncClient, chance: int) -> None:
         known = self._shared.acknowledged()
-        # Mostly choose recent requests, because their tasks are still changing.
+        # Favor recent requests, whose tasks are still changing.
         recent = known[-20:] if self._random.random() < 0.8 else known
         if recent and chance < 40 and self._shared.backlog() >= BACKLOG_COUNT:
-            chance = 60  # too many tasks are unfinished: read tasks instead of submitting more
+            chance = 60  # the backlog is full: read instead of submitting
         if not recent or chance < 40:
             first = self._new(recent)
             similar = [self._similar(first) for _ in range(self._random.choice((0, 0, 0, 2)))]
@@ -157,7 +157,7 @@ class Client:
             self._shared.requests += requests
             await asyncio.gather(*(self._submit(client, request) for request in requests))
         elif chance < 48:
-            # Repeat a request of any client. That client may be sending it at the same time. It must take effect once.
+            # Resend any client's request, possibly concurrently with the original. It must take effect only once.
             await self._submit(client, self._random.choice(self._shared.requests[-20:]))
         elif chance < 50:
             await self._contradict(client, self._random.choice(recent))
@@ -195,12 +195,12 @@ class Client:
         )
 
     def _similar(self, first: m.Submission) -> m.Submission:
-        """Return a submission with other arguments and another payload. The leader merges it with the first one."""
+        """Return a submission with different arguments and payload that the leader can merge with `first`."""
         new = self._new(())
         return replace(first, args=new.args, payload=new.payload, request_id=new.request_id)
 
     def _after(self, others: Sequence[Request]) -> tuple[m.Dependency, ...]:
-        """Choose dependencies among recently acknowledged requests; they may be pending, running or ended."""
+        """Choose dependencies among recently acknowledged requests, which may be pending, running or finished."""
         random = self._random
         if not others or random.random() >= AFTER_CHANCE:
             return ()
@@ -212,7 +212,7 @@ class Client:
         return tuple(found.values())
 
     async def _submit(self, client: AsyncClient, request: Request) -> None:
-        """Send the request until it is acknowledged, always under the same id, so that it takes effect once."""
+        """Resend the request with the same id until it is acknowledged."""
         while True:
             invoked_ns = time.monotonic_ns()
             try:
@@ -231,7 +231,7 @@ class Client:
             return
 
     async def _contradict(self, client: AsyncClient, known: Request) -> None:
-        """Send a different request with the id of an acknowledged one. The cluster must refuse it."""
+        """Reuse an acknowledged request's id for a different request, which the cluster must reject."""
         other = Request(
             m.Submission("workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=known.request_id)
         )
@@ -278,7 +278,7 @@ class Client:
             self._note(READ, task_id, invoked_ns, answer={}, tasks=(TaskView.of(task),))
 
     async def _read_at(self, address: str, task_id: str) -> m.Task:
-        """Read a task from this node: the SDK would ask the leader, but followers must answer correctly too."""
+        """Read a task from a specific node. The SDK would use the leader, but follower reads must be correct too."""
         channel = self._channels.get(address)
         if channel is None:
             encryption = TlsConfig(self._shared.endpoints.certificates.encode())
@@ -315,7 +315,7 @@ class Client:
         tasks: tuple[TaskView, ...] = (),
         error: RaftdError | None = None,
     ) -> None:
-        """Record a call with its answer. If there was no answer, record the error: the call may have taken effect."""
+        """Record an RPC with its response or, if its outcome is unknown, with the error."""
         if error is not None:
             if not isinstance(error, Unavailable):
                 raise AssertionError(f"{what} {about}: {error}") from error
@@ -326,9 +326,9 @@ class Client:
 
 
 async def map_in_chunks(shared: Shared) -> None:
-    """Run one ``map`` of quick calls after the other until `Shared.stopping` is set, and check the results.
+    """Repeatedly ``map`` a fast function and check the results, until `SharedState.stopping` is set.
 
-    The history leaves out their tasks, which have the kind ``python``.
+    These ``python`` tasks are omitted from the history.
     """
     numbers = range(MAP_COUNT)
     with RaftExecutor(cluster=shared.endpoints, priority=10) as executor:
@@ -342,13 +342,13 @@ async def map_in_chunks(shared: Shared) -> None:
 
 
 async def applied_index(shared: Shared) -> int:
-    """Return the applied index of the cluster."""
+    """Return the cluster's applied index."""
     async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
         return (await client.status(recent_count=0)).read.applied_index
 
 
 async def watch(shared: Shared, since: int) -> None:
-    """Record all changes of tasks after this log index, until this coroutine is cancelled."""
+    """Record all task changes after this log index, until cancelled."""
     async with AsyncClient(shared.endpoints, timeout_s=CALL_S) as client:
         async for batch in client.watch(from_index=since):
             now_ns = time.monotonic_ns()
@@ -367,7 +367,7 @@ async def watch(shared: Shared, since: int) -> None:
 
 
 async def find_leader(shared: Shared) -> str:
-    """Return the leader's name, or an empty string if the nodes name none within a second."""
+    """Return the leader's name, or an empty string if none is found within a second."""
     async with AsyncClient(shared.endpoints, timeout_s=1.0) as client:
         try:
             return (await client.status(recent_count=0)).leader or ""
@@ -376,7 +376,7 @@ async def find_leader(shared: Shared) -> str:
 
 
 async def read_the_record(shared: Shared) -> None:
-    """Read every task at the end, and the result of every task that succeeded."""
+    """Record every task's final state, and the result of each successful task."""
     async with AsyncClient(shared.endpoints, timeout_s=RESULT_S) as client:
         invoked_ns = time.monotonic_ns()
         tasks = [task async for task in client.tasks() if task.kind != "python"]

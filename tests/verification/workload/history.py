@@ -1,7 +1,6 @@
-"""History of a workload run: requests, answers and faults, with their times.
+"""Workload history: timestamped requests, responses and faults.
 
-The history is a file with one JSON value in each line. `audit` compares it with the ledger, the file in which the tasks
-record what they did.
+The history is stored as JSON Lines. `audit` compares it with the ledger, in which tasks record their own execution.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ Json: TypeAlias = dict[str, Any]
 SUBMIT, CANCEL, READ, WATCH, FAULT, RECORD, RESULT, MAP = (
     "submit", "cancel", "read", "watch", "fault", "record", "result", "map",
 )  # fmt: skip
-"""Kinds of events. RECORD is the final read of all tasks, RESULT the result of one task."""
+"""Event kinds. RECORD is the final read of all tasks, and RESULT is one task's result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +54,7 @@ class TaskView:
 
     @staticmethod
     def of(task: m.Task) -> TaskView:
-        """Return the parts of a task that the history keeps."""
+        """Extract the task fields that the history records."""
         attempts = tuple(
             AttemptView(
                 one.number,
@@ -76,7 +75,7 @@ class TaskView:
 
     @staticmethod
     def from_json(found: Json) -> TaskView:
-        """Read the output of `dataclasses.asdict`."""
+        """Parse the output of `dataclasses.asdict`."""
         attempts = tuple(
             AttemptView(
                 **{
@@ -92,16 +91,16 @@ class TaskView:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One request or one fault.
+    """One request or fault.
 
     Attributes:
         client: the client that sent the request.
-        what: one of the kinds above.
-        about: a request id (SUBMIT), a task or job id, or the description of a fault.
-        asked: other arguments of the request.
-        answer: None if there was no answer, so that the outcome is unknown.
-        tasks: the tasks that the answer contained.
-        invoked_ns, returned_ns: start and end, on the monotonic clock of this process; equal for instant events.
+        kind: one of the event kinds above.
+        subject: a request id (SUBMIT), a task or job id, or a fault description.
+        params: other request parameters.
+        response: None if none arrived, which leaves the outcome unknown.
+        tasks: the tasks in the response.
+        invoked_ns, returned_ns: start and end on this process's monotonic clock; equal for instantaneous events.
     """
 
     client: str
@@ -114,19 +113,19 @@ class Event:
     returned_ns: int
 
     def to_json(self) -> str:
-        """Return the event as a line of JSON."""
+        """Serialize the event as a JSON line."""
         return json.dumps(dataclasses.asdict(self), default=to_builtins)
 
     @staticmethod
     def from_json(line: str) -> Event:
-        """Read an event from a line of JSON."""
+        """Parse an event from a JSON line."""
         found = json.loads(line)
         return Event(**{**found, "tasks": tuple(map(TaskView.from_json, found["tasks"]))})
 
 
 @dataclass(slots=True)
 class History:
-    """The events so far. Each new event is also written to the file immediately. Thread-safe."""
+    """Thread-safe event log that writes through to a file."""
 
     path: Path
     events: list[Event] = field(default_factory=list)
@@ -143,7 +142,7 @@ class History:
         answer: Mapping[str, Any] | None = None,
         tasks: tuple[TaskView, ...] = (),
     ) -> None:
-        """Record a request when its answer arrives, or when the client gives up."""
+        """Record a request once its response arrives or the client gives up."""
         returned_ns = time.monotonic_ns()
         event = Event(client, what, about, asked or {}, answer, tasks, invoked_ns, returned_ns)
         with self._lock:

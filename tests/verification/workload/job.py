@@ -1,8 +1,7 @@
-"""Workload with a large job and a graph, which checks what the cluster says about them while leaders are killed.
+"""Workload that checks progress reporting for a large job array and a task graph while leaders are killed.
 
-During the run, clients ask how many tasks have ended, and why tasks wait. Each answer contains the log index at which
-it was valid. In the end, each task record contains the log index at which the task ended. `truth` compares these
-indices to check whether the answers were true.
+Clients poll job progress and task explanations during the run. Each response carries the log index at which it was
+valid, and each final task record carries the index at which the task finished. `progress_audit` compares the two.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ from tests.verification.workload.progress_audit import CountsTold, Explained, ra
 T = TypeVar("T")
 
 WIDTH = 8
-"""Number of parallel tasks in a diamond: one task, then these in parallel, then one that depends on all of them."""
+"""Fan-out of a diamond: one task, then this many in parallel, then one that joins them."""
 READ_S = 0.05
 EXPLAIN_S = 0.02
 CALL_S = 10.0
 SUBMIT_S = 120.0
-"""Timeout of the submissions. They must succeed, even if a busy machine leaves the cluster without a leader."""
+"""Submission timeout. Submissions must succeed even if a busy machine leaves the cluster leaderless for a while."""
 PATIENCE_S = 600.0
 PRIORITY = 1_000
-"""Priority of the graph's tasks. Otherwise they would start only after the large job, which is submitted first."""
+"""Priority of the graph's tasks, which would otherwise queue behind the job array."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """Size of a run: the job, the graph, and the fractions of the job after which a leader is killed."""
+    """Job array size, graph size, and the fractions of job progress at which to kill the leader."""
 
     job_count: int = 10_000
     graph_count: int = 1_000
@@ -49,7 +48,7 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class JobReport:
-    """Result of `run_job`: the killed leaders, the collected answers, and the failed checks."""
+    """Result of `run_job`: killed leaders, collected responses and violations."""
 
     sizes: Sizes
     took_s: float
@@ -73,7 +72,7 @@ class JobReport:
 
 
 def diamonds(count: int) -> list[tuple[int, ...]]:
-    """Return the dependencies of each task: one task, then WIDTH in parallel, then one that joins them, ..."""
+    """Return each task's dependencies in a chain of diamonds."""
     after: list[tuple[int, ...]] = [()]
     while len(after) < count:
         top = len(after) - 1
@@ -85,7 +84,7 @@ def diamonds(count: int) -> list[tuple[int, ...]]:
 
 
 def run_job(sizes: Sizes, cluster: ProcessCluster, directory: Path, seed: int = 1) -> JobReport:
-    """Run the workload on a running cluster of five nodes that offers the workload's task kinds."""
+    """Run the workload on a five-node cluster that has the workload plugin."""
     directory.mkdir(parents=True, exist_ok=True)
     return asyncio.run(_Run(sizes, cluster, directory, seed).run())
 
@@ -104,7 +103,7 @@ class _Run:
         self._endpoints = cluster.endpoints()
 
     async def run(self) -> JobReport:
-        """Submit the job and the graph, ask the cluster about them until they end, and then check its answers."""
+        """Submit the job array and the graph, poll them until they finish, and audit the responses."""
         began = time.monotonic()
         async with AsyncClient(self._endpoints, timeout_s=SUBMIT_S) as client:
             job, graph = await self._submit(client)
@@ -145,7 +144,7 @@ class _Run:
         array = m.ArrayRange(0, self._sizes.job_count - 1)
         job = await client.submit(m.Submission("workload", words, array=array))
         one = m.Submission("workload", words, priority=PRIORITY)
-        # The other tasks of the graph wait for the first one. It runs for 3 s, so that there is time to ask about them.
+        # The root task runs for 3 s, which leaves time to request explanations for its dependents.
         first = m.Submission("workload", (words[0], "3000", *words[2:]), priority=PRIORITY)
         conditions = (m.Condition.OK, m.Condition.ANY)
         tasks = tuple(
@@ -157,10 +156,10 @@ class _Run:
         )
         return job, await client.submit_graph(m.Graph(tasks))
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- polling ------------------------------------------------------------------------------------------------------
 
     async def _wait(self, job_id: str) -> None:
-        """Collect what `wait_job` reports at the end of the job."""
+        """Record the final progress returned by `wait_job`."""
         async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
             told = await client.wait_job(job_id)
             self._counts.append(CountsTold.of("wait", told))
@@ -168,7 +167,7 @@ class _Run:
                 self._failures.append(f"the wait for {job_id} returned before its end: {told}")
 
     async def _wait_by_command(self, job_id: str) -> None:
-        """Run `raftctl job wait` as a process, and check that the job has ended when it returns."""
+        """Run `raftctl job wait`, and check that the job has finished when it exits."""
         outcome = await asyncio.to_thread(self._job_wait, job_id)
         if outcome:
             self._failures.append(outcome)
@@ -193,10 +192,10 @@ class _Run:
                     self._counts.append(CountsTold.of("info", job))
 
     async def _explain(self, task_ids: Sequence[str]) -> None:
-        """Ask for explanations of tasks that will run soon, and of random ones."""
+        """Request explanations for random tasks and for those about to run."""
         async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
             place, near = 0, -1
-            asked = len(task_ids) - 1  # begin with the last task, because in a graph it waits for others
+            asked = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
             while True:
                 told = await self._ask(partial(client.explain, task_ids[asked]))
                 if told is not None:
@@ -209,13 +208,13 @@ class _Run:
                 asked = self._random.choice((near, near, self._random.randrange(len(task_ids))))
 
     async def _ask(self, call: Callable[[], Awaitable[T]]) -> T | None:
-        """Return the answer, or None if no node answers because there is no leader."""
+        """Return the response, or None if the cluster is unavailable."""
         with contextlib.suppress(Unavailable):
             return await call()
         return None
 
     async def _over_in(self, seconds: float) -> bool:
-        """Wait up to this long for the end of the run; return whether it has ended."""
+        """Wait for the run to finish. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._over.wait()
@@ -228,7 +227,7 @@ class _Run:
         return job is not None and job.ended >= part * job.total
 
     async def _kill_leaders(self, job_id: str) -> None:
-        """Kill the leader at each planned fraction of the job, and start that node again."""
+        """Kill and restart the leader at each planned fraction of job progress."""
         async with AsyncClient(self._endpoints, timeout_s=CALL_S) as client:
             for part in self._sizes.kills_at:
                 while not await self._has_ended(client, job_id, part):

@@ -1,6 +1,6 @@
-"""Reader of the ledger, the file in which the tasks record their own execution.
+"""Parser for the ledger, the file in which tasks record their own execution.
 
-`plugin` describes the lines. `audit` compares them with the cluster's records.
+`plugin` documents the line format. `audit` compares the ledger with the cluster's records.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LAST_WORDS = (END, FAIL, DIE, STOP)
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line of the ledger. `place` is its line number; lines with higher numbers were written later."""
+    """A ledger line. `position` is its line number, which reflects write order."""
 
     place: int
     what: str
@@ -30,7 +30,7 @@ class Line:
 
 @dataclass(slots=True)
 class Execution:
-    """The lines that one attempt has written to the ledger."""
+    """The ledger lines written by one attempt."""
 
     attempt: int
     token: FencingToken
@@ -38,12 +38,12 @@ class Execution:
 
     @property
     def last_word(self) -> str:
-        """Return how the attempt ended, according to its last line in the ledger; empty if it was killed."""
+        """The attempt's final ledger event, or an empty string if it was killed."""
         return self.lines[-1].what if self.lines[-1].what in LAST_WORDS else ""
 
 
 Ledger = dict[str, list[Execution]]
-"""Task -> its executions, in the order in which they began."""
+"""Task id -> its executions, in start order."""
 
 
 def load(path: Path) -> Ledger:
@@ -52,7 +52,7 @@ def load(path: Path) -> Ledger:
 
 
 def read(text: str) -> Ledger:
-    """Parse the lines of a ledger."""
+    """Parse a ledger's contents."""
     executions: dict[tuple[str, FencingToken], Execution] = {}
     found: defaultdict[str, list[Execution]] = defaultdict(list)
     for place, text_line in enumerate(text.splitlines()):

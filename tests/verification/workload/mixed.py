@@ -1,6 +1,6 @@
 """Mixed workload: files, named maps, pauses, a schedule and backups, while nodes fail and lose their disks.
 
-Each kind of work has a thread and a fixed pace. The timeouts are longer than any fault, so each error is a violation.
+Each activity runs in its own thread at a fixed rate. Timeouts outlast every fault, so any error is a violation.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from tests.verification.workload.nemesis import SPARED, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
 
 CONFIG = "snapshot_entries = 2000\nkept_entries = 500\nsegment_bytes = 1048576\n"
-"""Settings of the nodes. With the defaults, the log of this light load would grow for much of the hour."""
+"""Node configuration. With the defaults, the log would keep growing for much of an hour under this light load."""
 OWNERS = ("ada", "bob")
 SIZES_BYTES = (100, 20_000, 3_000, 200_000, 3_000_000, 0, 60_000)
 LANES = 3
-"""How many pairs of programs each owner has at most at the same time."""
+"""Maximum number of concurrent two-task pipelines per owner."""
 WORKER_LANES = 2
-"""This many lanes always use the worker. With only its random share, its disk would vary by a tenth without a leak."""
+"""Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
 PAUSE_S = 15.0
 PATIENCE_S = 180.0
@@ -49,7 +49,7 @@ PATIENCE_S = 180.0
 
 @dataclass(frozen=True, slots=True)
 class MixedReport:
-    """The figures and the violations of a run."""
+    """A run's statistics and violations."""
 
     lines: tuple[str, ...]
     failures: tuple[str, ...]
@@ -59,7 +59,7 @@ class MixedReport:
 
 
 class MixedRun:
-    """One run on a cluster of five members and a worker, which keeps tasks, blobs and request ids for `retention_s`."""
+    """One run on five members and a worker, retaining tasks, blobs and request ids for `retention_s`."""
 
     def __init__(
         self, cluster: ProcessCluster, directory: Path, seed: int, for_s: float, retention_s: int
@@ -81,11 +81,11 @@ class MixedRun:
         self._submitted_at_s: dict[str, float] = {}  # by task id
         self._outputs: dict[
             str, tuple[str, str]
-        ] = {}  # by task id: the name and expected digest of its output file
+        ] = {}  # task id -> (name, expected digest) of its output file
         self._to_reread: deque[tuple[float, Callable[[], None]]] = deque()
 
     def run(self) -> MixedReport:
-        """Run the work and the faults, and return the report."""
+        """Run the workload under fault injection and return the report."""
         os.environ["XDG_STATE_HOME"] = str(self._cluster.home)  # new clients find the current members there
         settings = ("tasks_kept_ms", "blob_retention_ms", "request_retention_ms")
         self._cluster.run("settings", *(f"{name}={self._retention_s * 1000}" for name in settings))
@@ -130,17 +130,17 @@ class MixedRun:
         assert not operator.status().lost_blobs, "blobs are lost"
 
     def _repeat(self, name: str, period_s: float, step: Callable[[int], None]) -> None:
-        """Call `step` once for each period. Catch up after a fault, so that all quarters get the same load."""
+        """Call `step` once per period, catching up after a fault so that every quarter of the run has equal load."""
         for number in itertools.count():
             if self._stopping.wait(max(0.2, number * period_s - self._now_s())):
                 return
             with self._guard(f"{name}, round {number}"):
                 step(number)
 
-    # --- work ---------------------------------------------------------------------------------------------------------
+    # --- activities ---------------------------------------------------------------------------------------------------
 
     def _files(self, client: Client, lane: int, number: int) -> None:
-        """Upload a file, and pass it through two programs. Each appends the id of its task."""
+        """Upload a file and pass it through a two-task pipeline. Each task appends its id."""
         size = SIZES_BYTES[(lane + number) % len(SIZES_BYTES)]
         data = Random(f"{self._seed}/{lane}/{number}").randbytes(size)
         path = self._cluster.home / f"input-{lane}"
@@ -177,7 +177,7 @@ class MixedRun:
             self._checker.count("second reads")
 
     def _map(self, number: int) -> None:
-        """Start a named map with one client, close it, and get the results with another one."""
+        """Start a named map, close the client, and gather the results with a new client."""
         owner, name = OWNERS[number % len(OWNERS)], f"map-{number}"
         numbers = range(number, number + MAP_COUNT)
         commands = [f"sleep 0.2; echo {one}" for one in numbers]
@@ -226,7 +226,7 @@ class MixedRun:
         self._checker.backup(read_contents(path), task_ids, outputs)
 
     def _program(self, body: str, **options: Any) -> m.Submission:
-        """Return a shell script that writes its start and its end to the ledger."""
+        """Return a shell task that logs its start and end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
         return m.Submission(
             "shell", ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"), **options
@@ -249,7 +249,7 @@ class MixedRun:
             return client.status(recent_count=0).leader or ""
         return ""
 
-    # --- record -------------------------------------------------------------------------------------------------------
+    # --- recording ----------------------------------------------------------------------------------------------------
 
     async def _watch_during(self, work: Callable[[], None]) -> None:
         watching = asyncio.create_task(self._watch())
@@ -287,7 +287,7 @@ class MixedRun:
 
     @contextlib.contextmanager
     def _guard(self, what: str) -> Iterator[None]:
-        """Report an exception as a violation, so that the run goes on."""
+        """Report an exception as a violation and continue the run."""
         try:
             yield
         except Exception as error:
@@ -314,7 +314,7 @@ class MixedRun:
         return f"{self._checker.figures()}, {faults.total()} faults ({kinds})"
 
     def _report(self) -> MixedReport:
-        # A file stays for two retention times: that of its task, and then its own. The first half must be longer.
+        # A file lives for two retention periods: its task's, then its own. The run's first half must be longer.
         least_s = 8 * self._retention_s
         enforced = self._for_s >= least_s
         lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._figures()]

@@ -1,6 +1,6 @@
-"""Faults of a workload run: nodes are killed, paused, restarted and partitioned at random.
+"""Fault injection for workload runs: randomly kills, pauses, restarts and partitions nodes.
 
-The history records every fault, with the nodes whose attempts may be lost because of the fault.
+Each fault is recorded in the history, along with the nodes that may lose attempts because of it.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from tests.verification.workload.history import FAULT, History
 NODES = ("n1", "n2", "n3", "n4", "n5")
 WORKER = "w1"
 SPARED = "n1"
-"""The mixed workload only pauses and cuts off this member, because a restart would hide a leak."""
+"""The mixed workload only pauses and partitions this member, because a restart would hide a leak."""
 HOLDS_S = ((0.3, 3.0), (0.3, 3.0), (5.0, 9.0))
-"""Durations of faults: some end before any node notices, some outlast a lease."""
+"""Fault duration ranges. Some faults heal before any node notices, and some outlast a lease."""
 CALM_S = (0.5, 3.0)
 LEADER_CHANCE = 0.5
-"""The chance that a fault hits the leader. If all nodes were equally likely, too few faults would do that."""
+"""Probability of targeting the leader. A uniform choice would hit it too rarely."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault that has begun.
+    """An active fault.
 
     Attributes:
-        words: description for people.
-        touched: nodes that may lose their attempts because of it.
-        undo: ends the fault.
+        description: a human-readable summary.
+        affected: nodes that may lose attempts because of it.
+        undo: heals the fault.
     """
 
     words: str
@@ -50,12 +50,12 @@ class Fault:
 
 
 class Nemesis:
-    """Injects faults into a cluster of five, one after the other, and sometimes two at once.
+    """Injects faults into a five-node cluster, usually one at a time but sometimes two.
 
     Args:
         history: records the faults.
         leader: returns the leader's name, or an empty string if it is unknown.
-        stopping: when set, the nemesis ends after the current fault.
+        stopping: when set, the nemesis stops after the current fault.
     """
 
     def __init__(
@@ -101,8 +101,8 @@ class Nemesis:
         struck = [inject(victim, other)]
         if random.random() < 0.3:
             self._stopping.wait(random.uniform(0.0, 2.0))
-            # The second fault affects the node `other`. The first fault may have killed this node already, and a node
-            # that is down cannot be killed or paused. So the second fault only cuts connections.
+            # The second fault is always a partition. Its target may already be down because of the first fault, and
+            # could then be neither killed nor paused.
             second = random.choice((self._cut_one_way, self._isolate))
             struck.append(second(other, victim))
         self._stopping.wait(random.uniform(*random.choice(HOLDS_S)))
@@ -117,7 +117,7 @@ class Nemesis:
         return self._members
 
     def _targets(self, _: Callable[[str, str], Fault], /) -> tuple[str, ...]:
-        """Return the members that this kind of fault may hit."""
+        """Return the members that this fault type may target."""
         return self._members
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -167,7 +167,7 @@ class Nemesis:
         self._do("node", "start", *names)
 
     def _write_cuts(self, pairs: Iterable[Cut]) -> None:
-        """Write the file of cuts directly, because a raftctl command would be slow on a busy machine."""
+        """Write the partition file directly, because a raftctl command would be slow on a busy machine."""
         self._cuts = frozenset(pairs)
         replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._cuts)))
 
@@ -205,7 +205,7 @@ class MixedNemesis(Nemesis):
         self._faults = (*dict.fromkeys(self._faults), self._replace, self._lose_disk, *of_worker)
 
     def wait_until_whole(self) -> None:
-        """Wait until five members vote, and all blobs have their copies."""
+        """Wait until five voters are up and all blobs are fully replicated."""
         with Client(self._cluster.name, timeout_s=60) as client:
 
             def is_whole() -> bool:

@@ -1,4 +1,4 @@
-"""Memory, disk and logs of the nodes during the mixed workload (Linux)."""
+"""Monitors node memory, disk usage and logs during the mixed workload (Linux only)."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ MIB = 1 << 20
 
 
 class Observer:
-    """Measures the nodes, and copies their logs to a directory."""
+    """Samples the nodes' resource usage and collects their logs."""
 
     def __init__(self, cluster: ProcessCluster, directory: Path, violation: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._directory = directory
         self._violation = violation
         self._first_seen_s: dict[ProcessIdentity, float] = {}
-        # The files stay open, so that their last lines can be read after a rotation or the removal of the node.
+        # Keep the files open, so that their last lines stay readable after log rotation or node removal.
         self._logs: dict[tuple[str, int], BinaryIO] = {}
 
     def samples(self, at_s: float) -> Iterator[Sample]:
         """Yield the resident memory of each running raftd process, and the size of its data directory."""
         for node in self._nodes():
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a fault has ended the node
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a fault killed the node
                 process = self._cluster.process(node.name)
                 if process is not None and is_alive(process):
                     pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
@@ -39,7 +39,7 @@ class Observer:
                     yield Sample(at_s, node.name, age_s, memory_mib, _used_bytes(node / "data") / MIB)
 
     def copy_logs(self) -> None:
-        """Copy what the nodes have logged since the last call. A traceback is a violation."""
+        """Copy new log output. A traceback is a violation."""
         for path in (node / name for node in self._nodes() for name in (LOG, STDERR)):
             with contextlib.suppress(FileNotFoundError):
                 key = (f"{path.parent.name}-{path.name}", path.stat().st_ino)
@@ -47,7 +47,7 @@ class Observer:
                     self._logs[key] = path.open("rb")
         for (name, _), file in self._logs.items():
             if os.fstat(file.fileno()).st_size < file.tell():
-                file.seek(0)  # a start of the node has emptied the file
+                file.seek(0)  # a node restart truncated the file
             if text := file.read():
                 with (self._directory / name).open("ab") as copy:
                     copy.write(text)
@@ -55,7 +55,7 @@ class Observer:
                     self._violation(f"traceback in {self._directory / name}")
 
     def close(self) -> None:
-        """Copy the rest of the logs, and close them."""
+        """Copy the remaining output and close the logs."""
         self.copy_logs()
         for file in self._logs.values():
             file.close()

@@ -1,13 +1,10 @@
-"""Splits the history of a run into per-task histories for the linearizability checker.
+"""Splits a run's history into per-task histories for the linearizability checker.
 
-A task is identified by the id of the request that submitted it, and by its position in that request.
+Tasks are keyed by request id and position in the request. Internal operations (Occupy and Vacate) are not in the client
+history, so they are inferred from reads.
 
-The cluster starts and ends attempts by itself. These operations (Occupy and Vacate) are not in the history of the
-clients, so they are derived from what the clients read.
-
-The SDK may send a call several times before it gets an answer. Each cancel is therefore listed twice: once with its
-answer, and once as an operation that may or may not have taken effect. A submission is listed once, because it must
-take effect only once however often it is sent.
+The SDK may retry an RPC before it receives a response. Each cancellation is therefore listed twice: once with its
+response, and once with an unknown outcome. A submission is listed once, because it must be idempotent.
 """
 
 from __future__ import annotations
@@ -46,15 +43,15 @@ from tests.verification.linearizability.task import (
 from tests.verification.workload.history import READ, RECORD, SUBMIT, WATCH, AttemptView, Event, TaskView
 
 Key: TypeAlias = tuple[str, int]
-"""A request id, and the position of the task in the request."""
+"""(Request id, the task's position in the request)."""
 
 TaskHistory: TypeAlias = list[Operation[Call, Answer]]
 
 CASCADED = "it depends on "
-"""Begins ``Task.reason`` if a task was cancelled because a dependency failed."""
+"""Prefix of ``Task.reason`` for a task cancelled by a failed dependency."""
 
 THE_CLUSTER = "cluster"
-"""Recorded as the client of operations that the cluster does by itself."""
+"""Client name for the cluster's internal operations."""
 
 
 def unexplained(
@@ -66,18 +63,18 @@ def unexplained(
 
 
 class Parts:
-    """The histories of all tasks of a run.
+    """A run's history, partitioned by task.
 
     Attributes:
-        histories: for each task, the operations on it.
-        task_ids: the id of each task, if a client has seen it.
+        histories: each task's operations.
+        task_ids: each task's id, if a client has seen it.
     """
 
     def __init__(self, events: Sequence[Event]) -> None:
         self.histories: defaultdict[Key, TaskHistory] = defaultdict(list)
         self.task_ids: dict[Key, str] = {}
         self._keys: dict[str, list[Key]] = {}
-        """For the id of a task: this task. For the id of a job: all its tasks."""
+        """Task or job id -> the keys of its tasks."""
         self._record: dict[str, TaskView] = {}
         self._learn(events)
         for event in events:
@@ -155,7 +152,7 @@ class Parts:
 
 
 def stopped_by_cluster(task: TaskView) -> bool:
-    """Return whether the cluster cancelled this task because of its job or a dependency, and not for a client."""
+    """Return whether the task was cancelled by its job's failure limit or a dependency, rather than by a client."""
     words = ("has reached its limit", CASCADED)
     return task.state is TaskState.CANCELLED and any(one in task.reason for one in words)
 
@@ -163,7 +160,7 @@ def stopped_by_cluster(task: TaskView) -> bool:
 def _then(task: TaskView, attempt: AttemptView) -> TaskState | None:
     """Return the task's state right after this attempt.
 
-    Return None if the task was cancelled: the record does not show whether it was pending again before that.
+    Return None if the task was cancelled, because the record does not show whether it was requeued first.
     """
     if attempt is not task.attempts[-1]:
         return TaskState.PENDING
@@ -185,7 +182,7 @@ def _seen(task: TaskView | None) -> Answer:
 
 
 def _first_seen(events: Iterable[Event]) -> tuple[dict[FencingToken, int], dict[FencingToken, int]]:
-    """Return when clients first saw that each attempt had begun, and when they first saw that it had ended."""
+    """Return when each attempt was first observed as started, and when as finished."""
     begun: dict[FencingToken, int] = {}
     ended: dict[FencingToken, int] = {}
     for event in events:

@@ -1,10 +1,10 @@
-"""Checks that job progress and explanations were true when the cluster reported them.
+"""Checks that job progress and task explanations were accurate when the cluster reported them.
 
-Every answer contains a log index, and describes the state just after the entry with this index. An answer about a job
-contains the index of the entry that changed the job last.
+Each response carries a log index and describes the state just after that entry. For a job, it is the last entry that
+changed the job.
 
-The record of a task contains the index of the entry that ended the task. If this index is not higher than that of an
-answer, the task had ended in the state that the answer describes.
+A final task record carries the index at which the task finished, so every response with at least that index must treat
+the task as finished.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftctl.client.models import Explanation
 from tests.verification.workload.ledger import END, Ledger
 
 Edges: TypeAlias = Mapping[str, Sequence[str]]
-"""By task id: the ids of the tasks on which this task depends."""
+"""Task id -> ids of its dependencies."""
 
 _ON_ANOTHER = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|end)")
 _MAX_NAMED = 10
@@ -30,7 +30,7 @@ _MAX_NAMED = 10
 
 @dataclass(frozen=True, slots=True)
 class CountsTold:
-    """What one answer said about the progress of a job. `by` is the kind of request: ``wait`` or ``info``."""
+    """Job progress from one response. `source` is the request type: ``wait`` or ``info``."""
 
     by: str
     job_id: str
@@ -44,7 +44,7 @@ class CountsTold:
 
     @staticmethod
     def of(by: str, job: m.Job) -> CountsTold:
-        """Convert a job that a call of the SDK has returned."""
+        """Convert a job returned by the SDK."""
         return CountsTold(
             by,
             job.job_id,
@@ -60,12 +60,12 @@ class CountsTold:
 
 @dataclass(frozen=True, slots=True)
 class Explained:
-    """An explanation of a task.
+    """A task explanation from one response.
 
     Attributes:
-        index: the explanation describes the state just after the log entry with this index.
+        index: the applied index at which it was valid.
         waits_for: the dependencies that it names, each with its state.
-        waits_count: the number of lines that say what the task waits for.
+        waits_count: the number of wait reasons.
     """
 
     task_id: str
@@ -77,7 +77,7 @@ class Explained:
 
     @staticmethod
     def of(told: Explanation) -> Explained:
-        """Convert an answer of `AsyncClient.explain`. Keep only the parts that `untruths` checks."""
+        """Extract the audited fields from an `AsyncClient.explain` response."""
         waits_for = tuple(found.groups() for wait in told.waits if (found := _ON_ANOTHER.fullmatch(wait)))
         pairs = tuple((task_id, state) for task_id, state in waits_for)
         return Explained(
@@ -92,13 +92,13 @@ def untruths(
     counts: Sequence[CountsTold],
     explained: Sequence[Explained],
 ) -> list[str]:
-    """Return a message for each missing task, each task that did not succeed, and each false answer of the cluster.
+    """Return a message for each missing task, unsuccessful task and inaccurate response.
 
     Args:
-        expected: number of tasks of each job.
-        tasks: all tasks as they are at the end.
-        counts: the cluster's answers about the progress of jobs.
-        explained: the cluster's answers about why a task was waiting.
+        expected: job id -> task count.
+        tasks: the final task records.
+        counts: the job progress responses.
+        explanations: the task explanation responses.
     """
     ends = {task.task_id: task.changed_index for task in tasks if task.state.terminal}
     by_job: defaultdict[str, list[int]] = defaultdict(list)
@@ -163,13 +163,12 @@ def _wrong_explanations(
 
 
 def ran_wrongly(tasks: Sequence[m.Task], edges: Edges, ran: Ledger) -> list[str]:
-    """Find tasks that did not run to their end, ran twice at the same time, or ran before their dependencies ended."""
+    """Find tasks that did not run to completion, ran twice concurrently, or started before their dependencies."""
     found: list[str] = []
     for task in tasks:
         ends = [one.token for one in ran.get(task.task_id, ()) if one.last_word == END]
         last = task.last_attempt
-        # If an attempt finished on a node that then died, the task has run again, and the first execution does not
-        # count.
+        # Only the last attempt counts: a task is rerun if its node dies just after an attempt completes.
         if last is None or last.fencing_token not in ends:
             found.append(f"{task.task_id} has not run to its end in its last attempt: {ends}")
         for one, other in zip(ran.get(task.task_id, ()), ran.get(task.task_id, ())[1:], strict=False):

@@ -1,4 +1,4 @@
-"""One workload run: clients and faults for some time, then a phase without faults, the final read and the audit."""
+"""One workload run: clients under fault injection, then a fault-free phase, a final read and the audit."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ from tests.verification.workload.operations import CASCADED
 PLUGIN = Path(__file__).parent / "plugin"
 SETTLE_S = 60.0
 SETTLE_TRIES = 4
-"""How many times to wait `SETTLE_S` for all tasks to end. On a busy machine, one wait may be too short."""
+"""How many times to wait `SETTLE_S` for all tasks to finish. Once may not be enough on a busy machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Parameters of a run. The same plan makes the same random choices, but real time makes each history different.
+    """Run parameters. A plan fixes the random choices, but real timing makes every history different.
 
     Attributes:
-        for_s: how long faults are injected.
-        pause_s: mean time between two operations of a client.
-        with_map: whether a further client calls ``RaftExecutor.map``.
+        for_s: duration of fault injection.
+        pause_s: mean time between a client's operations.
+        with_map: whether an additional client calls ``RaftExecutor.map``.
     """
 
     seed: int
@@ -84,7 +84,7 @@ class Report:
 
 
 def how_to_repeat(report: Report) -> str:
-    """Return the instructions to repeat a failed run."""
+    """Return instructions for reproducing a failed run."""
     plan = report.plan
     return (
         f"seed {plan.seed}; history and ledger: {report.directory}\n"
@@ -94,7 +94,7 @@ def how_to_repeat(report: Report) -> str:
 
 
 def run(plan: Plan, cluster: ProcessCluster, directory: Path) -> Report:
-    """Run the plan on a cluster of five nodes that offers the workload's task kinds; undo all faults at the end."""
+    """Run the plan on a five-node cluster that has the workload plugin, then heal all faults."""
     directory.mkdir(parents=True, exist_ok=True)
     history = History(directory / "history.jsonl")
     offset_ns = time.time_ns() - time.monotonic_ns()
@@ -104,7 +104,7 @@ def run(plan: Plan, cluster: ProcessCluster, directory: Path) -> Report:
 
 
 def again(directory: Path) -> Report:
-    """Repeat the audit of a stored run."""
+    """Audit a saved run."""
     found = json.loads((directory / "plan.json").read_text())
     offset_ns = found.pop("clock_offset_ns")
     events = load(directory / "history.jsonl")
@@ -134,11 +134,10 @@ async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: Hi
         finally:
             stopping.set()
         await striking
-        # Stop the clients only after recovery, so that requests that began during a fault are retried until they are
-        # answered.
+        # Stop the clients only after recovery, so that requests started during a fault are retried to completion.
         shared.stopping.set()
     idle = ("cluster", "wait", "--for", "idle", "--timeout", f"{SETTLE_S:g}s")
-    # If tasks have not ended after this loop, the audit reports them.
+    # The audit reports any tasks that are still unfinished after this loop.
     for _ in range(SETTLE_TRIES):
         if (await asyncio.to_thread(cluster.run, *idle, code=None)).code == 0:
             break

@@ -1,4 +1,4 @@
-"""Tests of the audit: a small correct run is accepted, and each kind of violation is reported."""
+"""Audit tests: a small valid run passes, and every type of violation is reported."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SECOND = 1_000_000_000
 def attempt(
     counter: int, outcome: AttemptOutcome = SUCCEEDED, *, number: int = 1, node: str = "n1"
 ) -> AttemptView:
-    """Return an attempt with the token 1.COUNTER. It begins at second COUNTER and ends half a second later."""
+    """Return an attempt with token 1.COUNTER that starts at second COUNTER and lasts half a second."""
     at_ms = counter * 1000
     return AttemptView(number, FencingToken(1, counter), outcome, node, "", at_ms, at_ms, at_ms + 500)
 
@@ -56,10 +56,10 @@ def task(
 
 @dataclass
 class Run:
-    """A correct run with six tasks of five requests.
+    """A valid run with six tasks from five requests.
 
-    t1 was lost with its node and ran again. t4 was cancelled while it waited. t5 depends on the job of t2 and t3, and
-    on the end of t4, whatever its outcome. t6 was cancelled because t4 was.
+    t1 was lost with its node and rerun. t4 was cancelled while pending. t5 depends on the job containing t2 and t3, and
+    on t4 with any outcome. t6 was cancelled along with t4.
     """
 
     record: list[TaskView] = field(
@@ -108,7 +108,7 @@ class Run:
     )  # fmt: skip
 
     def events(self) -> list[Event]:
-        """Return the history of this run. One event begins each second and takes half a second."""
+        """Return the run's history: one event per second, each lasting half a second."""
         found: list[Event] = []
 
         def add(client: str, what: str, about: str, **more: Any) -> None:

@@ -1,4 +1,4 @@
-"""The checker of the mixed workload notices each kind of violation."""
+"""The mixed workload's checker detects every type of violation."""
 
 import pytest
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ RAN = "start t1 2 1.2 0 7\nend t1 2 1.2 0 7\n"
 
 
 class Probe(Checker):
-    """A checker that has seen t1 succeed. It collects the first words of its violations."""
+    """A checker that has seen t1 succeed, and collects the prefix of each violation message."""
 
     def __init__(self) -> None:
         self.found: list[str] = []

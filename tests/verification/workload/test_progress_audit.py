@@ -1,4 +1,4 @@
-"""Tests of the checks in `truth`: a small correct run is accepted, and each kind of violation is reported."""
+"""Progress audit tests: a small valid run passes, and every type of violation is reported."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def task(number: int, index: int, job_id: str = "j1", state: TaskState = SUCCEED
 
 
 def counts(index: int, succeeded: int, running: int = 0) -> CountsTold:
-    """Return progress of the job of three tasks, as reported to a client."""
+    """Return a progress sample for the three-task job."""
     return CountsTold("info", "j1", index, 3, 3 - succeeded - running, running, succeeded, 0, 0)
 
 
 def explained(number: int, index: int, state: TaskState, *waits: tuple[str, str]) -> Explained:
-    """Return an explanation of a task."""
+    """Return an explanation sample."""
     summary = f"t{number} waits for {waits[0][0] if waits else 'a slot'}"
     return Explained(f"t{number}", index, state, summary, waits, len(waits))
 
 
 @dataclass
 class Run:
-    """A correct run with three tasks: t3 depends on t1 and t2, which end at index 10 and 20; t3 ends at 30."""
+    """A valid run: t1 and t2 finish at indexes 10 and 20, and their dependent t3 at 30."""
 
     tasks: list[m.Task] = field(default_factory=lambda: [task(1, 10), task(2, 20), task(3, 30)])
     counts: list[CountsTold] = field(

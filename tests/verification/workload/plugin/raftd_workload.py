@@ -1,9 +1,8 @@
-"""Task kinds of the workload. Each attempt writes to a file, the ledger, what it does.
+"""Workload task kinds. Each attempt logs its progress to the ledger file.
 
-So the ledger shows what really happened, also if the cluster's records are wrong. Each line is
-`WHAT TASK ATTEMPT TOKEN NANOSECONDS PID`, appended in one write, so that the lines are in the order of the events. An
-attempt writes a line every 50 ms while it runs. This reveals an attempt that still runs after the cluster has declared
-it dead.
+The ledger is the ground truth, independent of the cluster's records. Each line is `EVENT TASK ATTEMPT TOKEN NANOSECONDS
+PID`, appended in a single write to preserve event order. A running attempt logs a heartbeat every 50 ms, which exposes
+attempts that keep running after the cluster has declared them dead.
 """
 
 import os
@@ -17,10 +16,10 @@ BEAT_S = 0.05
 
 
 def run(ctx: TaskContext, args: Args) -> str:
-    """Wait for a while, and then crash, fail or succeed.
+    """Sleep, then crash, fail or succeed.
 
     The arguments are `FILE DURATION_MS FAILING DYING RESULT_BYTES`. The first DYING attempts crash, the next FAILING
-    attempts fail, and the one after them succeeds. The input must have RESULT_BYTES bytes, too.
+    attempts fail, and the next one succeeds. The input must also be RESULT_BYTES long.
     """
     path, duration_ms, failing, dying, result_bytes = args[0], *map(int, args[1:])
     ledger = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -55,7 +54,7 @@ def run(ctx: TaskContext, args: Args) -> str:
 
 @task("workload", workdir=False)
 def workload(ctx: TaskContext, args: Args) -> str:
-    """Call ``run`` in the process of the slot."""
+    """Call ``run`` in the slot process."""
     return run(ctx, args)
 
 
