@@ -9,13 +9,10 @@ from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Command, Submit
 from raftd.scheduler.state.model import ArraySpec, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Reply
-from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.machine import SimulatedNode
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
-
-SEEDS = range(min(EFFORT, 5))
 
 
 class SharedWorld(SimulatedWorld, ABC):

@@ -7,8 +7,11 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import Cancel, SetLabels
 from raftd.scheduler.state.model import Needs, TaskSpec, TaskState
+from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.shared_world import SEEDS, SharedWorld
+from tests.verification.sim.shared_world import SharedWorld
+
+SEEDS = range(min(EFFORT, 5))
 
 pytestmark = pytest.mark.nightly
 

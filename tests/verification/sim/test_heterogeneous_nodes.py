@@ -4,7 +4,10 @@ import pytest
 
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from tests.verification.sim.shared_world import SEEDS, SharedWorld
+from tests.support import EFFORT
+from tests.verification.sim.shared_world import SharedWorld
+
+SEEDS = range(min(EFFORT, 5))
 
 CALL = TaskSpec("python", ("3.11",), program="a")
 

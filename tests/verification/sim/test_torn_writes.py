@@ -5,8 +5,11 @@ from functools import partial
 import pytest
 
 from raftd.scheduler.state.model import TaskSpec, TaskState
+from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
-from tests.verification.sim.shared_world import SEEDS, SharedWorld
+from tests.verification.sim.shared_world import SharedWorld
+
+SEEDS = range(min(EFFORT, 5))
 
 LARGE = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
 
