@@ -324,7 +324,7 @@ def test_only_one_module_prints() -> None:
 
 
 def test_every_silenced_check_has_a_reason() -> None:
-    bare = re.compile(r"#\s*(type:\s*ignore|noqa|pragma:)(?!\S*\s+#\s*\w)")
+    bare = re.compile(r"#\s*(type:\s*ignore|noqa|pragma:)(?!(: )?\S*\s+#\s*\w)")
     files = [path for path in python_files() if path.name != "test_tidy.py"]
     assert_none(lines_matching(bare, files), "a silenced check is followed by `# and why`")
 

@@ -66,13 +66,17 @@ def terminals(count: int) -> Iterator[list[Terminal]]:
 
 def test_each_terminal_has_its_own_last_submission() -> None:
     with terminals(2) as (first, second):
-        first.evaluate("last.note('default', 't1', 'a')")
-        second.evaluate("last.note('default', 't2', 'b')")
-        second.evaluate("last.note('127.0.0.1:4001', 't9', 'c')")
-        assert first.evaluate("last.noted('default')") == "('t1', 'a')"
-        assert second.evaluate("last.noted('default')") == "('t2', 'b')"
-        assert second.evaluate("last.noted('127.0.0.1:4001')") == "('t9', 'c')"
-        program = [sys.executable, "-c", "from raftctl.discovery import last; print(last.noted('default'))"]
+        first.evaluate("last.save_submission('default', 't1', 'a')")
+        second.evaluate("last.save_submission('default', 't2', 'b')")
+        second.evaluate("last.save_submission('127.0.0.1:4001', 't9', 'c')")
+        assert first.evaluate("last.load_submission('default')") == "('t1', 'a')"
+        assert second.evaluate("last.load_submission('default')") == "('t2', 'b')"
+        assert second.evaluate("last.load_submission('127.0.0.1:4001')") == "('t9', 'c')"
+        program = [
+            sys.executable,
+            "-c",
+            "from raftctl.discovery import last; print(last.load_submission('default'))",
+        ]
         child = f"__import__('subprocess').check_output({program!r})"
         assert "t1" in first.evaluate(child), "a program that is started in a terminal belongs to it"
     assert last.load_submission("default") == ("", ""), "this process has another session"
@@ -80,7 +84,7 @@ def test_each_terminal_has_its_own_last_submission() -> None:
 
 def test_the_files_of_closed_terminals_are_removed() -> None:
     with terminals(1) as (old,):
-        old.evaluate("last.note('default', 't1', 'a')")
+        old.evaluate("last.save_submission('default', 't1', 'a')")
     assert len(list((state_home() / "_last").iterdir())) == 1
     last.save_submission("default", "t2", "b")
     [left] = (state_home() / "_last").iterdir()
